@@ -32,7 +32,7 @@ CACHES = {
     "raftstate.engines.postgres.joining": {"_UNCONFIRMED_MAX": 9},
     "raftstate.integrations.langgraph.listing": {"_THREADS_KEPT": 8},
     "raftstate.integrations.langgraph.reading": {"_RECENT_BYTES_MAX": 16 << 10},
-    "raftstate.integrations.langgraph.task_writes": {"_PLACES_MAX": 8},
+    "raftstate.integrations.langgraph.task_writes": {"_NAMESPACES_MAX": 8},
     "raftstate.models.base.ownership": {"_THINGS_KEPT": 8},
     "raftstate.models.memory.index": {"KEPT_MAX": 8},
     "raftstate.models.queue.run.kept_rows": {"KEEP_S": KEEP_S},

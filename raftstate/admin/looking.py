@@ -39,10 +39,10 @@ def missing_store(url: str | None) -> str:
 
 def require_store(url: str | None) -> None:
     """Raise `FailedPreconditionError` if a folder or a database has no store yet."""
-    place = missing_store(url)
-    if place:
+    location = missing_store(url)
+    if location:
         raise FailedPreconditionError(
-            f"there is no store in {place}; check the URL, and give a folder by its absolute path",
+            f"there is no store in {location}; check the URL, and give a folder by its absolute path",
             field="url",
         )
 

@@ -13,7 +13,7 @@ from raftstate.cli._shared.group import Group
 class Entry(NamedTuple):
     """Where a command is defined, and its line in the help."""
 
-    place: str
+    import_path: str
     summary: str
 
 
@@ -104,7 +104,7 @@ def _show_version(context: click.Context, parameter: click.Parameter, wanted: bo
 app = _Tasks(
     "raftstate",
     "A replicated state store for Python programs that must not forget.",
-    {name: entry.place for commands in TASKS.values() for name, entry in commands.items()},
+    {name: entry.import_path for commands in TASKS.values() for name, entry in commands.items()},
     epilog="Commands that use a cluster take its address from --url (after the command's name) or from"
     " RAFTSTATE_URL. Exit codes: 0 success; 1 refused, and so not applied, or failed; 2 wrong usage,"
     " argument or setting; 3 a write was sent, and its outcome is unknown; 4 no leader or no node answered"

@@ -481,7 +481,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             RaftstateError: otherwise as `put`.
         """
         from raftstate.migrations.models import delete_left_copies
-        from raftstate.models.things.forget_plain import forget_plain
+        from raftstate.models.objects.forget_plain import forget_plain
 
         limits.check_flag(plain, "plain")
         if not plain:
@@ -511,7 +511,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             ConfigError: the store is encrypted, and the client has no keys.
         """
         from raftstate.migrations.models import migrate_models
-        from raftstate.models.things.upkeep import upkeep
+        from raftstate.models.objects.upkeep import upkeep
 
         with WholeCall():
             await migrate_models(self, timeout)

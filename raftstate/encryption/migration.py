@@ -33,7 +33,7 @@ from raftstate.errors import (
 from raftstate.models.base.middleware import send
 from raftstate.models.base.names import gather_in_batches
 from raftstate.models.base.records import now_ms
-from raftstate.models.things.encrypt_rows import Mover
+from raftstate.models.objects.encrypt_rows import Mover
 from raftstate.protocol.operations import Put
 from raftstate.protocol.types import KeyValue
 from raftstate.protocol.wrapped_keys import CLEAR_TEXT, REQUIRED

@@ -26,7 +26,7 @@ from raftstate.integrations._shared.clients import for_asyncio
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.change import Change, commit
 from raftstate.models.base.log.log import Append
-from raftstate.models.base.ownership import OwnedThings, is_anothers, refusing_others
+from raftstate.models.base.ownership import OwnedObjects, is_anothers, refusing_others
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import Element, prefix_range
@@ -59,7 +59,7 @@ class RaftSessionStore:
     def __init__(self, store: raftstate.AsyncClient, *, owner: str | None = None) -> None:
         self._store = for_asyncio(store)
         self._owner = owner
-        self._sessions = OwnedThings(self._store, "session")
+        self._sessions = OwnedObjects(self._store, "session")
 
     @whole_call
     async def append(self, key: Mapping[str, Any], entries: list[Any]) -> None:

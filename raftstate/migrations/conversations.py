@@ -46,9 +46,9 @@ async def delete_left_notes(store: Store, timeout: Timeout) -> None:
     """Delete the notes whose branch is gone. A branch never comes back, so this needs no compare."""
     start, end = prefix_range((NOTES,))
     while (page := await read_keys(store, start, end, _NOTES_AT_ONCE, timeout)).kvs:
-        places = [*dict.fromkeys(unpack(row.key)[1:3] for row in page.kvs)]
-        heads = await store.get_many([head_key(name) for name, _ in places], timeout=timeout)
-        for (name, branch), head in zip(places, heads, strict=True):
+        prefixes = [*dict.fromkeys(unpack(row.key)[1:3] for row in page.kvs)]
+        heads = await store.get_many([head_key(name) for name, _ in prefixes], timeout=timeout)
+        for (name, branch), head in zip(prefixes, heads, strict=True):
             first, start = prefix_range((NOTES, name, branch))
             if head is None or decode_row(head.value, LogHead, "a conversation").branch != branch:
                 await store.txn().then(Delete(first, range_end=start)).commit(timeout=timeout)

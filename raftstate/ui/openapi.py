@@ -56,8 +56,8 @@ def _calls() -> Iterator[_Call]:
         yield _Call("get", f"follow/{name}", _text(follow), arguments_of(follow), Update, _EVENTS)
 
 
-def _text(thing: object) -> str:
-    return " ".join((inspect.getdoc(thing) or "").split())
+def _text(obj: object) -> str:
+    return " ".join((inspect.getdoc(obj) or "").split())
 
 
 @cache

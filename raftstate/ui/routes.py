@@ -5,7 +5,8 @@
     WRITES     POST /api/NAME
     FOLLOWS    GET /api/follow/NAME, server-sent events
 
-Names of things are arguments of the query, never parts of the path: a browser would take the `..` out of one.
+Names of objects are arguments of the query, never parts of the path: a browser would take the `..` out of
+one.
 """
 
 from __future__ import annotations

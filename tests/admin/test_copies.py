@@ -18,7 +18,7 @@ from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from tests.admin.backup import random_work
 from tests.admin.backup.random_work import Site
 from tests.admin.backup.sites import done, read_job, serving
-from tests.admin.export import things
+from tests.admin.export import objects
 from tests.support import threads
 from tests.support.commands import Run
 
@@ -136,9 +136,9 @@ def test_a_copy_has_everything_and_undoes_nothing(copier: Copier, seed: int) -> 
     draw, way = random.Random(seed), WAYS[seed % len(WAYS)]
     source = copier.open(copier.url)
     store = source.store
-    copier.run("import", Path(things.__file__).with_name("chats-1.jsonl"), "--url", copier.url)
+    copier.run("import", Path(objects.__file__).with_name("chats-1.jsonl"), "--url", copier.url)
     threads.store(copier.url, "t")
-    things.fill(store, "cy")
+    objects.fill(store, "cy")
     random_work.work(source, draw, 15)
     put_keys(store, draw)
     lease = store.lease(300, give_up=False).grant()

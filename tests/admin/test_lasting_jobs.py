@@ -17,9 +17,9 @@ from raftstate.encryption import keys, managing, migration
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.engines.sqlite import cleanup, writer
 from raftstate.models.base.tuples import pack, unpack
+from raftstate.models.objects.encrypt_rows import Mover
+from raftstate.models.objects.registry import Objects
 from raftstate.models.queue.stored.labels import label_hash
-from raftstate.models.things.encrypt_rows import Mover
-from raftstate.models.things.things import Things
 from tests.admin import lasting_jobs
 from tests.admin.lasting_jobs import MARK, check_going_on, labels_of, seen
 from tests.admin.offline.sqlite_damage import damage_rows
@@ -63,7 +63,7 @@ class Site:
                 assert seen(store, owner) == (self.before[owner] if owner in owners else {})
             listed = _label_keys(store)
             assert len(listed) == 7 * len(owners)  # one for each job, and the loop's own
-            store._run(Things(store._async).repair_lists())
+            store._run(Objects(store._async).repair_lists())
             assert _label_keys(store) == listed
             check_going_on(store, owners[0])
 

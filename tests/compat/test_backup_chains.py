@@ -10,7 +10,7 @@ import pytest
 from raftstate import connect_async
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import Files
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.admin.backup.writer import begin_backup
 from raftstate.protocol.wrapped_keys import PREFIX
 from tests.admin.backup.conftest import restored
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.gate
 def unpack(name: str, tmp_path: Path) -> tuple[str, Files]:
     """Return the URL of a stored node, and the location of its backups."""
     folder = held.unpack(FOLDER / "backups" / f"{name}.tar.xz", tmp_path)
-    return held.with_history(folder / "store"), open_place(str(folder / "backup"))
+    return held.with_history(folder / "store"), open_location(str(folder / "backup"))
 
 
 async def back_up(url: str, files: Files, *, erase: bytes = b"") -> list[str]:
@@ -47,11 +47,11 @@ async def restored_keys(files: Files, folder: Path, revision: int | None = None)
 async def test_a_chain_without_a_birth_goes_on_and_gets_one(tmp_path: Path) -> None:
     url, files = unpack("no-birth", tmp_path)
     [before] = Catalog(files).chains()
-    assert before.birth == Catalog(files).place().birth == 0
+    assert before.birth == Catalog(files).location().birth == 0
     assert await back_up(url, files) == []
     [after] = Catalog(files).chains()
     assert (after.folder, len(after.points)) == (before.folder, 3)
-    assert after.birth == Catalog(files).place().birth != 0
+    assert after.birth == Catalog(files).location().birth != 0
     assert await restored_keys(files, tmp_path / "new") == [b"first", b"second", b"third"]
 
 

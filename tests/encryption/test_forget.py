@@ -14,7 +14,7 @@ from raftstate.models.base import records
 from raftstate.models.base.chunks import CHUNK_BYTES
 from raftstate.models.base.tuples import pack
 from tests.encryption.conftest import data_keys, stored
-from tests.encryption.things import STATES, add_without_owner, fill, seen
+from tests.encryption.objects import STATES, add_without_owner, fill, seen
 
 ANN, BOB = "ann@example.org", "bob@example.org"
 

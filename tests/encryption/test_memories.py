@@ -11,7 +11,7 @@ from raftstate.admin.export.memories import MemoriesLine
 from raftstate.encryption import managing, migration
 from raftstate.models.codec.codec import encode_row
 from raftstate.models.memory.rows import MemoryRows
-from raftstate.models.things.things import Things
+from raftstate.models.objects.registry import Objects
 
 pytestmark = pytest.mark.gate
 
@@ -22,13 +22,13 @@ async def move(store):
 
 
 async def repair(store):
-    await Things(store).repair_lists()
+    await Objects(store).repair_lists()
 
 
 async def export_and_import(store):
-    thing, *parts = [line async for line in MemoriesLine.export(store, Wanted(name="ann", owner=None))]
-    thing.check(parts, store)
-    await thing.write(parts, store, replaces=True)
+    obj, *parts = [line async for line in MemoriesLine.export(store, Wanted(name="ann", owner=None))]
+    obj.check(parts, store)
+    await obj.write(parts, store, replaces=True)
 
 
 def add_for_projects(store):

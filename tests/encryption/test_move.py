@@ -16,7 +16,7 @@ from raftstate.protocol.operations import Erase, Get
 from raftstate.protocol.wrapped_keys import REQUIRED
 from raftstate.testing import JobDriver
 from tests.encryption.conftest import data_keys, stored
-from tests.encryption.things import add_without_owner, fill, seen
+from tests.encryption.objects import add_without_owner, fill, seen
 from tests.models.older import Clock, older_workflow
 from tests.models.queue.orders import order, pack
 from tests.system.processes.erasing import files_with, until_erased

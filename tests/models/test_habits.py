@@ -14,7 +14,7 @@ from raftstate.encryption import keys, managing, migration
 from raftstate.models.base import records
 from raftstate.models.base.tuples import pack
 from raftstate.models.conversation.keys import NOTES
-from raftstate.models.things import forget_plain, kinds, things
+from raftstate.models.objects import forget_plain, kinds, registry
 from tests.migrations.stopping import stopping_after
 from tests.models.catalog import (
     MODELS,
@@ -35,16 +35,16 @@ def url(url, monkeypatch):
 
 def test_each_model_is_here():
     folders = {path.parent.name for path in Path(raftstate.__file__).parent.glob("models/*/__init__.py")}
-    assert folders - {"base", "codec", "interface", "maintenance", "things"} == MODELS.keys()
+    assert folders - {"base", "codec", "interface", "maintenance", "objects"} == MODELS.keys()
 
 
 @pytest.mark.parametrize("model", MODELS.values(), ids=MODELS)
 def test_each_model_is_in_the_list_that_all_tools_use(url, model, monkeypatch):
     with raftstate.connect(url, timeout=60) as store:
         model.write(store, "a", "ann", keep=3_600)
-        known = things.Things(store._async)
+        known = registry.Objects(store._async)
         assert [key for key in left_in(store) if known.stands_alone(key)] == []
-        [kind] = {known.models[each.kind] for each in map(known.thing_of, left_in(store)) if each}
+        [kind] = {known.models[each.kind] for each in map(known.object_of, left_in(store)) if each}
         assert kind.NAMES_OWNERS
         later_ms = records.now_ms() + 7_200_000
         monkeypatch.setattr(records, "now_ms", lambda: later_ms)
@@ -56,7 +56,7 @@ def test_each_description_of_a_model_is_in_the_list():
         below = [each for child in base.__subclasses__() for each in descriptions(child)]
         return [base, *below] if hasattr(base, "KIND") else below
 
-    assert set(descriptions(things.Model)) == set(things.MODELS)
+    assert set(descriptions(registry.Model)) == set(registry.MODELS)
 
 
 def left_in(store):

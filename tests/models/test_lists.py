@@ -15,7 +15,7 @@ from raftstate.client.api.models.models import ModelCalls
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
 from raftstate.migrations.models import migrate_models
 from raftstate.models import AsyncConversation, AsyncWorkflow
-from raftstate.models.things.upkeep import upkeep
+from raftstate.models.objects.upkeep import upkeep
 from raftstate.models.workflow import events
 from tests.models.memory_store import MemoryStore
 from tests.models.older import OlderConversation

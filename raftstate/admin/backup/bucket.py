@@ -26,8 +26,8 @@ from raftstate.admin.backup.locations import (
     ArchivedError,
     BucketFullError,
     RefusedError,
+    location_name,
     pause_before_retry,
-    place_name,
 )
 from raftstate.errors import ConfigError, DataLossError, StorageError
 
@@ -123,9 +123,9 @@ def open_bucket(url: str, environment: Mapping[str, str], *, machine_identity: b
     """
     parts = urlsplit(url)
     kind = _KINDS.get(parts.scheme)
-    if kind is None or not parts.netloc or place_name(url) != url:
+    if kind is None or not parts.netloc or location_name(url) != url:
         raise ConfigError(
-            f"{place_name(url)} is no place for a backup; give a folder, s3://BUCKET/PATH,"
+            f"{location_name(url)} is no location for a backup; give a folder, s3://BUCKET/PATH,"
             " gs://BUCKET/PATH or az://CONTAINER/PATH"
         )
     if not machine_identity:

@@ -1,7 +1,7 @@
-"""Lists the backups in a place, reads and writes their files, and removes those that are not needed.
+"""Lists the backups in a location, reads and writes their files, and removes those that are not needed.
 
-A place is a folder or bucket. A chain is a full copy and the changes after it, stored in files called parts.
-A `chain` file lists the parts of a finished chain, and a `begun` file those of an unfinished copy; see
+A chain is a full copy and the changes after it, stored in files called
+parts. A `chain` file lists the parts of a finished chain, and a `begun` file those of an unfinished copy; see
 `layout`.
 """
 
@@ -21,11 +21,11 @@ from raftstate._util.threads import Workers
 from raftstate.admin.backup.claims import only_claim
 from raftstate.admin.backup.key_file import is_key_file, last_writer, newest_key_file
 from raftstate.admin.backup.layout import (
-    PLACE_FILE,
+    LOCATION_FILE,
     Chain,
+    LocationNote,
     Part,
     PartNote,
-    PlaceNote,
     is_chain_folder,
     is_part,
     kind_of,
@@ -36,7 +36,7 @@ from raftstate.admin.backup.layout import (
     writer_of,
 )
 from raftstate.admin.backup.locations import ArchivedError, Files, RefusedError
-from raftstate.admin.backup.proof import place_id_of
+from raftstate.admin.backup.proof import location_id_of
 from raftstate.admin.backup.reader_marks import has_readers, marked, old_marks
 from raftstate.admin.backup.retention import kept_points
 from raftstate.errors import DataLossError, FailedPreconditionError, StorageError, WrongClusterError
@@ -44,7 +44,7 @@ from raftstate.errors import DataLossError, FailedPreconditionError, StorageErro
 T = TypeVar("T")
 R = TypeVar("R")
 
-PLACE_LOST = "The backups there can be restored, but new backups need another place"
+LOCATION_LOST = "The backups there can be restored, but new backups need another location"
 _workers = Workers("raftstate-files", 16)
 """Probe or remove many files at a time. In a bucket, doing that one by one for a large chain would take
 minutes, in which no changes are stored.
@@ -74,8 +74,8 @@ def _newest_files(paths: Iterable[str], kind: str) -> list[str]:
 
 
 def _is_leftover(path: str) -> bool:
-    """Return whether a backup wrote this file. In a place without lists, such a file is a leftover."""
-    return path.startswith(PLACE_FILE) or is_part(path) or is_key_file(path)
+    """Return whether a backup wrote this file. In a location without lists, such a file is a leftover."""
+    return path.startswith(LOCATION_FILE) or is_part(path) or is_key_file(path)
 
 
 def _map(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
@@ -91,13 +91,13 @@ def _map(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
 
 
 class Catalog:
-    """The chains in a place.
+    """The chains in a location.
 
     If a chain's `chain` file is damaged or archived, the chain is skipped, and its files stay. If the newest
     chain has lost that file, it is skipped, too, and the next backup removes its files.
 
     Args:
-        files: the files of the place.
+        files: the files of the location.
         warn: called once for each such chain. None: if it may be the newest chain, `DataLossError` is raised.
 
     Attributes:
@@ -114,30 +114,30 @@ class Catalog:
         self._warn = warn
         self._warned: set[str] = set()
 
-    # ---- the place
+    # ---- the location
 
-    def place(self) -> PlaceNote:
-        """Return the ids of the place and of its cluster.
+    def location(self) -> LocationNote:
+        """Return the ids of the location and of its cluster.
 
         Raises:
             FailedPreconditionError: there are no backups, or a newer raftstate wrote them.
             DataLossError: `backup.json` is damaged, archived or missing.
         """
-        file = self.files.read(PLACE_FILE)
+        file = self.files.read(LOCATION_FILE)
         if file is None:
             if any(map(kind_of, self.files.list())):
-                raise DataLossError(f"{self.files.name}/{PLACE_FILE} is missing")
+                raise DataLossError(f"{self.files.name}/{LOCATION_FILE} is missing")
             raise FailedPreconditionError(f"there is no backup in {self.files.name}")
-        return unseal(f"{self.files.name}/{PLACE_FILE}", file, PlaceNote)
+        return unseal(f"{self.files.name}/{LOCATION_FILE}", file, LocationNote)
 
     def cluster_id(self) -> int:
         """Return the id of the cluster whose backups these are.
 
         If `backup.json` is damaged or missing, the id is taken from a chain. Without a chain, this raises as
-        `place` does.
+        `location` does.
         """
         try:
-            return self.place().cluster_id
+            return self.location().cluster_id
         except DataLossError:
             chains = self.chains()
             if not chains:
@@ -147,21 +147,22 @@ class Catalog:
     def birth(self) -> int:
         """Return the birth of the cluster whose backups these are; 0: none is recorded."""
         with suppress(DataLossError):
-            birth = self.place().birth
+            birth = self.location().birth
             if birth:
                 return birth
-        recovered = self.recovered_place()  # the file is lost, or a bucket forbids replacing it
+        recovered = self.recovered_location()  # the file is lost, or a bucket forbids replacing it
         return 0 if recovered is None else recovered.birth
 
-    def claim(self, cluster_id: int, birth: int = 0) -> PlaceNote:
-        """Check that the place belongs to a cluster, and return its ids. An empty place is assigned to it.
+    def claim(self, cluster_id: int, birth: int = 0) -> LocationNote:
+        """Check that the location belongs to a cluster, and return its ids. An empty location is assigned to
+        it.
 
-        A place without a birth accepts any. `renew` then records it.
+        A location without a birth accepts any. `renew` then records it.
 
         Raises:
-            WrongClusterError: the place holds backups of another cluster.
-            FailedPreconditionError: the place holds other files, or backups of a newer raftstate.
-            DataLossError: `backup.json` is lost, and no chain has its ids. The lock on the place is named
+            WrongClusterError: the location holds backups of another cluster.
+            FailedPreconditionError: the location holds other files, or backups of a newer raftstate.
+            DataLossError: `backup.json` is lost, and no chain has its ids. The lock on the location is named
                 after the id in that file, so another backup may be writing there.
         """
         if self._is_empty():
@@ -169,37 +170,37 @@ class Catalog:
                 if self._is_empty():
                     self._assign(cluster_id, birth)
         try:
-            place = self.place()  # another process may have created the file first
+            location = self.location()  # another process may have created the file first
         except DataLossError as error:
-            recovered = self.recovered_place()
+            recovered = self.recovered_location()
             if recovered is None:
-                raise DataLossError(f"{error.message}. {PLACE_LOST}") from error
-            place = recovered
-        own = PlaceNote(id=place.id, cluster_id=cluster_id, birth=birth)
-        self._require_cluster(replace(place, birth=place.birth or self.birth()), own)
+                raise DataLossError(f"{error.message}. {LOCATION_LOST}") from error
+            location = recovered
+        own = LocationNote(id=location.id, cluster_id=cluster_id, birth=birth)
+        self._require_cluster(replace(location, birth=location.birth or self.birth()), own)
         return own
 
     def _assign(self, cluster_id: int, birth: int) -> None:
-        """Give an empty place to a cluster. A key file may be left from backups that have expired."""
+        """Give an empty location to a cluster. A key file may be left from backups that have expired."""
         has_keys = bool(last_writer(self.files))
         if has_keys and newest_key_file(self.files, cluster_id) is None:
             raise WrongClusterError(
                 f"{self.files.name} holds encryption keys of another cluster, or damaged ones; give another"
-                " place"
+                " location"
             )
         # The keys may be those of another birth, which the backup has yet to check.
-        new = PlaceNote(id=secrets.token_hex(8), cluster_id=cluster_id, birth=0 if has_keys else birth)
-        if not self.files.create(PLACE_FILE, seal(new)):
+        new = LocationNote(id=secrets.token_hex(8), cluster_id=cluster_id, birth=0 if has_keys else birth)
+        if not self.files.create(LOCATION_FILE, seal(new)):
             return
         # A slow write may outlast its claim, and replace the file of another backup. If so, put that back.
-        earlier = self.recovered_place()
+        earlier = self.recovered_location()
         if earlier is not None:
-            self.files.write(PLACE_FILE, seal(earlier))
+            self.files.write(LOCATION_FILE, seal(earlier))
 
     def _is_empty(self) -> bool:
-        """Return whether the place has neither `backup.json` nor a chain. Raises if it has foreign files."""
+        """Return whether there is neither `backup.json` nor a chain. Raises if there are foreign files."""
         try:
-            if self.files.read(PLACE_FILE) is not None:
+            if self.files.read(LOCATION_FILE) is not None:
                 return False
         except ArchivedError:
             return False
@@ -210,55 +211,61 @@ class Catalog:
         others = [path for path in sizes if sizes[path] and not _is_leftover(path)]
         if others:
             raise FailedPreconditionError(
-                f"{self.files.name} holds other files ({', '.join(others[:3])}); give an empty place, or one"
-                " that does not exist yet"
+                f"{self.files.name} holds other files ({', '.join(others[:3])}); give an empty location, or"
+                " one that does not exist yet"
             )
         return True
 
-    def recovered_place(self) -> PlaceNote | None:
+    def recovered_location(self) -> LocationNote | None:
         """Return what `backup.json` had, from the newest chain with a mark. None: there is no such chain."""
         for chain in (*reversed(self.chains()), self.begun()):
             if chain is not None and chain.mark is not None:
-                return PlaceNote(id=place_id_of(chain.mark), cluster_id=chain.cluster_id, birth=chain.birth)
+                return LocationNote(
+                    id=location_id_of(chain.mark), cluster_id=chain.cluster_id, birth=chain.birth
+                )
         return None
 
-    def _require_cluster(self, found: PlaceNote, own: PlaceNote) -> None:
+    def _require_cluster(self, found: LocationNote, own: LocationNote) -> None:
         if found.cluster_id != own.cluster_id:
             raise WrongClusterError(
                 f"{self.files.name} holds backups of cluster {found.cluster_id:016x}, and this is cluster"
-                f" {own.cluster_id:016x}; give another place. A cluster made by restore or recover is a new"
-                " one"
+                f" {own.cluster_id:016x}; give another location. A cluster made by restore or recover is a"
+                " new one"
             )
         if found.birth not in (0, own.birth):
             raise WrongClusterError(
                 f"{self.files.name} holds backups of another cluster with the same id: one of the two has"
-                " begun anew from the same settings. Give another place, and keep this one. If this cluster"
-                " has lost its data, `raftstate restore` brings them back from there"
+                " begun anew from the same settings. Give another location, and keep this one. If this"
+                " cluster has lost its data, `raftstate restore` brings them back from there"
             )
 
-    def confirm(self, place: PlaceNote) -> None:
-        """Check that nobody else has claimed the place since `claim`, as after all its files expired.
+    def confirm(self, location: LocationNote) -> None:
+        """Check that nobody else has claimed the location since `claim`, as after all its files expired.
 
         Raises `WrongClusterError`, or `FailedPreconditionError` if it was a backup of the same cluster.
         """
         try:
-            file = self.files.read(PLACE_FILE)
-            found = place if file is None else unseal(f"{self.files.name}/{PLACE_FILE}", file, PlaceNote)
+            file = self.files.read(LOCATION_FILE)
+            found = (
+                location if file is None else unseal(f"{self.files.name}/{LOCATION_FILE}", file, LocationNote)
+            )
         except DataLossError:  # `renew` writes the file again
             return
-        self._require_cluster(found, place)
-        if found.id != place.id:
+        self._require_cluster(found, location)
+        if found.id != location.id:
             raise FailedPreconditionError(
-                f"another backup has begun anew in {self.files.name}; run only one backup into a place"
+                f"another backup has begun anew in {self.files.name}; run only one backup into a location"
             )
 
-    def renew(self, place: PlaceNote, warn: Callable[[str], None]) -> None:
+    def renew(self, location: LocationNote, warn: Callable[[str], None]) -> None:
         """Write `backup.json` again, so that a bucket doesn't expire or archive it. Raises as `confirm`."""
-        self.confirm(place)
+        self.confirm(location)
         try:
-            self.files.write(PLACE_FILE, seal(place))
+            self.files.write(LOCATION_FILE, seal(location))
         except RefusedError as error:
-            warn(f"{error.message}. Until then, keep {PLACE_FILE} out of rules that expire or archive files")
+            warn(
+                f"{error.message}. Until then, keep {LOCATION_FILE} out of rules that expire or archive files"
+            )
 
     # ---- chains
 
@@ -273,7 +280,7 @@ class Catalog:
 
         Raises:
             DataLossError: the `chain` file that was written last is lost or damaged, and there is no `warn`.
-            StorageError: the place failed, or lists the file `unreadable` again.
+            StorageError: the location failed, or lists the file `unreadable` again.
         """
         listing = self.files.list()
         paths = _newest_files(listing, "chain")
@@ -283,7 +290,7 @@ class Catalog:
             try:
                 chain = self._read_list(path)
             except DataLossError as error:
-                advice = f"Move {_folder_of(path)} away to go on with the other backups in this place"
+                advice = f"Move {_folder_of(path)} away to go on with the other backups in this location"
                 message = f"{error.message}. {advice}"
                 if self._warn is None and path == max(paths, key=_written_order):
                     raise DataLossError(message) from error
@@ -336,7 +343,7 @@ class Catalog:
             if not begun and has_base_start and has_changes:
                 lost[folder] = (
                     f"{found}, so the newest backup can't be restored. Move {folder} away to go on with the"
-                    " other backups in this place. The next backup removes that folder"
+                    " other backups in this location. The next backup removes that folder"
                 )
             else:
                 doubts.append(
@@ -419,7 +426,7 @@ class Catalog:
         """Return the files that neither a chain nor the given unfinished copy needs."""
         # Listed first, so that files of another process that are written meanwhile are not returned.
         paths = self.files.list()
-        needed = {PLACE_FILE}
+        needed = {LOCATION_FILE}
         chains = self.chains()
         for chain in chains:
             needed |= {chain.file("chain"), *map(chain.path, chain.parts)}
@@ -427,7 +434,7 @@ class Catalog:
         damaged = listed - {each.folder for each in chains}
         if begun is not None:
             needed |= {begun.file("begun"), *map(begun.path, begun.parts)}
-        ours = (path for path in paths if is_chain_folder(_folder_of(path)) or path.startswith(PLACE_FILE))
+        ours = (path for path in paths if is_chain_folder(_folder_of(path)) or path.startswith(LOCATION_FILE))
         return [path for path in ours if path not in needed and _folder_of(path) not in damaged]
 
     def remove(self, paths: Collection[str]) -> None:
@@ -498,6 +505,6 @@ class Catalog:
     def reading(self) -> AbstractContextManager[bool]:
         """Keep backups from removing chains within this context.
 
-        Yields False if this user can't write to the place. Then chains may be removed.
+        Yields False if this user can't write to the location. Then chains may be removed.
         """
         return marked(self.files)

@@ -1,4 +1,4 @@
-"""Writes a chain's base, changes and list. The caller must hold the place's lock; see `writer`."""
+"""Writes a chain's base, changes and list. The caller must hold the location's lock; see `writer`."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from raftstate.admin.backup.layout import (
     FORMAT_WITH_USERS,
     BackupRecord,
     Chain,
+    LocationNote,
     Mark,
     Part,
     PartNote,
-    PlaceNote,
     base_name,
     changes_name,
     pack,
@@ -82,7 +82,7 @@ class ChainWriter:
     _client: AsyncClient
     _catalog: Catalog
     _lock: AsyncLock
-    place: PlaceNote
+    location: LocationNote
     _warn: Callable[[str], None]
     _progress: Callable[[Progress], None]
     _users: UserSaver
@@ -92,7 +92,7 @@ class ChainWriter:
         files = self._catalog.files
         self._parts = PartWriter(self._client, files, self._lock)
         self.marks = Marks(self._client, self._lock, files.name)
-        self.keys = KeyFileWriter(self._client, files, self.place, self._lock.token, self._confirm)
+        self.keys = KeyFileWriter(self._client, files, self.location, self._lock.token, self._confirm)
 
     def provisional(self) -> ChainWriter:
         """Return a writer for another task. It saves chains as unfinished copies, which no restore sees."""
@@ -102,8 +102,8 @@ class ChainWriter:
         return other
 
     async def _confirm(self) -> None:
-        """Raise unless the place still belongs to this cluster, and its lock to this process."""
-        await to_thread(self._catalog.confirm, self.place)
+        """Raise unless the location still belongs to this cluster, and its lock to this process."""
+        await to_thread(self._catalog.confirm, self.location)
         await self.marks.confirm()
 
     async def _with_users(self, chain: Chain) -> Chain:
@@ -117,7 +117,7 @@ class ChainWriter:
         return chain if await self._with_users(chain) == chain else await self.save(chain)
 
     async def save(self, chain: Chain) -> Chain:
-        """Write a chain's list, and return it as written. Raises if the place or its lock is lost."""
+        """Write a chain's list, and return it as written. Raises if the location or its lock is lost."""
         chain = await self._with_users(chain)
         await self._confirm()
         await run_to_end(self._catalog.save_begun if self._is_provisional else self._catalog.save, chain)
@@ -152,8 +152,8 @@ class ChainWriter:
             self._warn(f"the unfinished copy of revision {begun.base_revision:,} {why}; a new one begins")
             await self.remove(await to_thread(self._catalog.files.list, begun.folder))
         new = Chain(
-            cluster_id=self.place.cluster_id,
-            birth=self.place.birth,
+            cluster_id=self.location.cluster_id,
+            birth=self.location.birth,
             writer=self._lock.token,
             base_revision=target.mark.revision,
             base_time_ms=target.time_ms,
@@ -296,7 +296,7 @@ class ChainWriter:
 
 @dataclass(eq=False)
 class PartWriter:
-    """Writes parts for the holder of a place's lock. Each task needs its own."""
+    """Writes parts for the holder of a location's lock. Each task needs its own."""
 
     _client: AsyncClient
     _files: Files

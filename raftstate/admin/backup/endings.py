@@ -18,16 +18,16 @@ from raftstate.admin.backup.saved_rows import SavedRows
 from raftstate.client import AsyncClient
 from raftstate.errors import DataLossError, OutOfRangeError, PermissionDeniedError
 from raftstate.models.base.tuples import pack, unpack
+from raftstate.models.objects.jobs import Jobs
+from raftstate.models.objects.kinds import WebSessions
+from raftstate.models.objects.model import ObjectId
+from raftstate.models.objects.registry import Objects
 from raftstate.models.queue.stored.rows import WAITING
-from raftstate.models.things.jobs import Jobs
-from raftstate.models.things.kinds import WebSessions
-from raftstate.models.things.model import ThingId
-from raftstate.models.things.things import Things
 
 log = hiding_logger(__name__)
 
-JOBS = pack(Jobs.PLACES)
-SESSIONS = pack(WebSessions.PLACES)
+JOBS = pack(Jobs.PREFIXES)
+SESSIONS = pack(WebSessions.PREFIXES)
 STOPPED_BY = "a restore"
 GONE = "it is gone since the backup, and may have finished"
 
@@ -46,35 +46,35 @@ class Endings:
         sessions: the sessions that have ended.
     """
 
-    def __init__(self, saved: SavedRows, things: Things, revision: int) -> None:
-        self._things = things
+    def __init__(self, saved: SavedRows, objects: Objects, revision: int) -> None:
+        self._objects = objects
         self._revision = revision
         self._known_revision = revision
-        self._open: dict[bytes, ThingId] = {}
+        self._open: dict[bytes, ObjectId] = {}
         """What is not known to have ended or to be deleted, by the key of its record."""
-        self._unfinished: set[ThingId] = set()
-        self.finished: dict[ThingId, str] = {}
-        self.untracked: set[ThingId] = set()
-        self.sessions: set[ThingId] = set()
-        for thing in saved.things():
-            if thing.kind == Jobs.KIND and _is_under_way(saved.keys_naming(thing)):
-                self._unfinished.add(thing)
-            if thing in self._unfinished or thing.kind == WebSessions.KIND:
-                root = things.models[thing.kind].root(thing.path)
+        self._unfinished: set[ObjectId] = set()
+        self.finished: dict[ObjectId, str] = {}
+        self.untracked: set[ObjectId] = set()
+        self.sessions: set[ObjectId] = set()
+        for obj in saved.objects():
+            if obj.kind == Jobs.KIND and _is_under_way(saved.keys_naming(obj)):
+                self._unfinished.add(obj)
+            if obj in self._unfinished or obj.kind == WebSessions.KIND:
+                root = objects.models[obj.kind].root(obj.path)
                 if root is not None and saved.get(root) is not None:
-                    self._open[root] = thing
+                    self._open[root] = obj
 
     @property
     def has_open(self) -> bool:
         """Whether there is anything left to follow."""
         return bool(self._open)
 
-    def is_unfinished(self, thing: ThingId) -> bool:
-        """Return whether a thing is a job that waits or runs in the saved rows."""
-        return thing in self._unfinished
+    def is_unfinished(self, obj: ObjectId) -> bool:
+        """Return whether an object is a job that waits or runs in the saved rows."""
+        return obj in self._unfinished
 
     def read_backup(self, catalog: Catalog) -> None:
-        """Follow the later revisions of a place's backups."""
+        """Follow the later revisions of a location's backups."""
         for chain in catalog.chains() if self._open else ():
             try:
                 if chain.base_revision > self._known_revision:
@@ -114,11 +114,11 @@ class Endings:
 
     def _read_changes(self, records: Iterable[BackupRecord]) -> None:
         for record in records:
-            thing = self._open.get(record.key)
-            if thing is None:
+            obj = self._open.get(record.key)
+            if obj is None:
                 self._note_if_finished(record)
-            elif thing.kind == WebSessions.KIND:
-                self.sessions.add(thing)
+            elif obj.kind == WebSessions.KIND:
+                self.sessions.add(obj)
             elif not record.version:
                 del self._open[record.key]
 
@@ -126,22 +126,22 @@ class Endings:
         """Read a full copy that follows a gap."""
         gone = dict(self._open)
         for record in records:
-            thing = gone.get(record.key)
-            if thing is None:
+            obj = gone.get(record.key)
+            if obj is None:
                 self._note_if_finished(record)
-            elif thing.kind == Jobs.KIND or record.mod_revision <= self._revision:
+            elif obj.kind == Jobs.KIND or record.mod_revision <= self._revision:
                 del gone[record.key]
-        for thing in gone.values():
-            if thing.kind == Jobs.KIND:
-                self.finished.setdefault(thing, GONE)
+        for obj in gone.values():
+            if obj.kind == Jobs.KIND:
+                self.finished.setdefault(obj, GONE)
             else:
-                self.sessions.add(thing)
+                self.sessions.add(obj)
 
     def _note_if_finished(self, record: BackupRecord) -> None:
         if record.version and record.key.startswith(JOBS) and b"ended" in record.key:
-            thing = self._things.thing_of(record.key)
-            if thing is not None and thing in self._unfinished and unpack(record.key)[2] == "ended":
-                self.finished[thing] = finished_as(unpack(record.key)[3])
+            obj = self._objects.object_of(record.key)
+            if obj is not None and obj in self._unfinished and unpack(record.key)[2] == "ended":
+                self.finished[obj] = finished_as(unpack(record.key)[3])
 
 
 def _is_under_way(keys: Iterable[bytes]) -> bool:
@@ -150,14 +150,14 @@ def _is_under_way(keys: Iterable[bytes]) -> bool:
     return not any(kind == "ended" or (kind in WAITING and rest[0] == "cron") for kind, *rest in lists)
 
 
-async def with_parents(jobs: Jobs, reasons: dict[ThingId, str]) -> dict[ThingId, str]:
+async def with_parents(jobs: Jobs, reasons: dict[ObjectId, str]) -> dict[ObjectId, str]:
     """Return the jobs to stop, and their parents, which would take that for a failure and undo their work."""
     reasons = dict(reasons)
     waiting = list(reasons)
     while waiting:
         child = waiting.pop()
         path = await jobs.parent(child.path)
-        if path is not None and ThingId(Jobs.KIND, path) not in reasons:
-            waiting.append(ThingId(Jobs.KIND, path))
+        if path is not None and ObjectId(Jobs.KIND, path) not in reasons:
+            waiting.append(ObjectId(Jobs.KIND, path))
             reasons[waiting[-1]] = f"its child, {child}, is stopped"
     return reasons

@@ -1,9 +1,10 @@
-"""The key file of a backup's place (its folder or bucket): the wrapped encryption keys, as of one revision.
+"""The key file of a backup's location (its folder or bucket): the wrapped encryption keys, as of one
+revision.
 
     keys/<W>-a, keys/<W>-b      two copies. W is the writer's fencing token, as in `layout`
 
-A forgotten key must leave the place, but parts never change. So the rows under `wrapped_keys.PREFIX` enter no
-part, and this file is replaced instead. Every restore takes it, unless the store was still plain.
+A forgotten key must leave the location, but parts never change. So the rows under `wrapped_keys.PREFIX` enter
+no part, and this file is replaced instead. Every restore takes it, unless the store was still plain.
 
 A writer replaces one copy, then the other, and then removes the files of earlier writers. Only after that
 does it save a chain with later changes. So after a crash, each of its copies opens all data that can be
@@ -33,10 +34,10 @@ _CHECKSUM_BYTES = hashlib.sha256().digest_size
 
 
 class KeyFile(msgspec.Struct, frozen=True):
-    """The rows under `wrapped_keys.PREFIX` at a revision, in order. `place_id`: see `PlaceNote`."""
+    """The rows under `wrapped_keys.PREFIX` at a revision, in order. `location_id`: see `LocationNote`."""
 
     cluster_id: int
-    place_id: str
+    location_id: str = msgspec.field(name="place_id")
     revision: int
     records: list[BackupRecord]
 
@@ -54,7 +55,7 @@ def write_key_file(files: Files, writer: int, content: KeyFile) -> None:
 
 
 def has_key_file(files: Files) -> bool:
-    """Return whether a place has a key file, or a part of one."""
+    """Return whether a location has a key file, or a part of one."""
     return bool(_list_files(files, temporary=True))
 
 

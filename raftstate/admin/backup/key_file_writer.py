@@ -16,7 +16,7 @@ from raftstate.admin.backup.key_file import (
     newest_key_file,
     write_key_file,
 )
-from raftstate.admin.backup.layout import FORMAT_WITH_KEYS, BackupRecord, Chain, PlaceNote
+from raftstate.admin.backup.layout import FORMAT_WITH_KEYS, BackupRecord, Chain, LocationNote
 from raftstate.admin.backup.locations import ArchivedError, Files, run_to_end
 from raftstate.admin.backup.pending import to_record
 from raftstate.admin.loss import check_for_loss
@@ -28,17 +28,17 @@ from raftstate.protocol.wrapped_keys import PREFIX
 
 @dataclass(eq=False)
 class KeyFileWriter:
-    """Writes the key file for one holder of a place's lock."""
+    """Writes the key file for one holder of a location's lock."""
 
     _client: AsyncClient
     _files: Files
-    _place: PlaceNote
+    _location: LocationNote
     _writer: int
     """The lock's fencing token."""
     _confirm_lock: Callable[[], Awaitable[object]]
-    """Raises if the lock is no longer held, or the place belongs to another backup."""
+    """Raises if the lock is no longer held, or the location belongs to another backup."""
     _revision: int = 0
-    """The revision of the file that was written last; 0: the place has none."""
+    """The revision of the file that was written last; 0: the location has none."""
     _first_created: int | None = None
     """The revision at which the oldest of its rows was created."""
     _written: frozenset[bytes] = frozenset()
@@ -62,8 +62,8 @@ class KeyFileWriter:
                 await check_for_loss(self._client)  # damage must not pass for a `forget`
             await self._check_history(records, scan.revision)
             await self._confirm_lock()
-            await self._client.put(_note_key(self._place.id), b"")
-            content = KeyFile(self._place.cluster_id, self._place.id, scan.revision, records)
+            await self._client.put(_note_key(self._location.id), b"")
+            content = KeyFile(self._location.cluster_id, self._location.id, scan.revision, records)
             await run_to_end(write_key_file, self._files, self._writer, content)
             self._revision = content.revision
             self._written = keys
@@ -71,17 +71,17 @@ class KeyFileWriter:
 
     async def _check_history(self, records: list[BackupRecord], revision: int) -> None:
         """Refuse to overwrite keys that the cluster has lost, rather than deleted."""
-        if self._revision and await has_had_keys(self._client, self._place.id, self._revision):
+        if self._revision and await has_had_keys(self._client, self._location.id, self._revision):
             return
         try:
-            old = await to_thread(newest_key_file, self._files, self._place.cluster_id)
+            old = await to_thread(newest_key_file, self._files, self._location.cluster_id)
         except ArchivedError:
             # Only its name is known. If the cluster has no note of that writer, it may have lost these keys.
-            if await has_had_keys(self._client, self._place.id, await to_thread(last_writer, self._files)):
+            if await has_had_keys(self._client, self._location.id, await to_thread(last_writer, self._files)):
                 return
             raise
-        # The place has another id than that file if it has begun anew, after all its lists expired.
-        if old is None or await has_had_keys(self._client, old.place_id, old.revision):
+        # The location has another id than that file if it has begun anew, after all its lists expired.
+        if old is None or await has_had_keys(self._client, old.location_id, old.revision):
             return
         present = {record.key: record for record in records}
         # A restore takes the copy with the highest revision.
@@ -89,7 +89,7 @@ class KeyFileWriter:
             raise FailedPreconditionError(
                 f"the cluster did not make the last backup of encryption keys in {self._files.name}: it began"
                 " anew, or went back to an old copy of its data. This run would destroy keys that the backups"
-                " there need. Give another place"
+                " there need. Give another location"
             )
 
     async def include(self, revision: int) -> None:
@@ -111,15 +111,15 @@ class KeyFileWriter:
         )
 
 
-async def has_had_keys(client: AsyncClient, place_id: str, revision: int) -> bool:
-    """Return whether a place's key file of this revision is from the cluster's own past.
+async def has_had_keys(client: AsyncClient, location_id: str, revision: int) -> bool:
+    """Return whether a location's key file of this revision is from the cluster's own past.
 
     The cluster's id can't show that, because it stays when all data are lost. So a note is put into the
-    cluster after its keys are read, and before they are written to the place.
+    cluster after its keys are read, and before they are written to the location.
     """
-    note = await client.get(_note_key(place_id))
+    note = await client.get(_note_key(location_id))
     return note is not None and note.mod_revision > revision
 
 
-def _note_key(place_id: str) -> bytes:
-    return KEYS_PREFIX + place_id.encode()
+def _note_key(location_id: str) -> bytes:
+    return KEYS_PREFIX + location_id.encode()

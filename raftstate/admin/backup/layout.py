@@ -1,9 +1,9 @@
 """The files of a backup, and how they are encoded. Old backups must stay readable, so change this with care.
 
-A *place*, the folder or bucket with the backups of one cluster, contains:
+A *location*, the folder or bucket with the backups of one cluster, contains:
 
-    backup.json                 the id of the place, and the id and birth of the cluster that it belongs to
-    backup.json.<random>.claim  exists for a moment, while an empty place is assigned: see `claims`
+    backup.json                 the id of the location, and the id and birth of the cluster that it belongs to
+    backup.json.<random>.claim  exists for a moment, while an empty location is assigned: see `claims`
     <base revision>/            a chain: a full copy as of one revision, and the changes after it
         base-00000-W            the first part of the copy, sorted by key; then base-00001-W, ...
         changes-<last>-W        all changes after the previous part up to revision `last`, in their order
@@ -46,7 +46,7 @@ FORMAT_WITH_KEYS = 2
 _FIRST_FORMAT = 1
 """The format of all other files."""
 
-PLACE_FILE = "backup.json"
+LOCATION_FILE = "backup.json"
 _PACK_LEVEL = 3
 _REVISION_DIGITS = 20
 _CHAIN_FILE = re.compile(rf"\d{{{_REVISION_DIGITS}}}/(chain|begun)-\d{{{_REVISION_DIGITS}}}\.json", re.ASCII)
@@ -55,12 +55,12 @@ _PART_FILE = re.compile(rf"\d{{{_REVISION_DIGITS}}}/(base|changes)-\d+-\d{{{_REV
 T = TypeVar("T")
 
 
-class PlaceNote(msgspec.Struct, frozen=True, kw_only=True):
+class LocationNote(msgspec.Struct, frozen=True, kw_only=True):
     """The content of `backup.json`.
 
-    `id` identifies the place, because the same folder can have several paths or URLs. `cluster_id` is the
-    cluster whose backups the place holds. A cluster that begins anew from its settings has the same id, but
-    another `birth`. 0: the store has no birth, or the file lacks this field.
+    `id` identifies the location, because the same folder can have several paths or URLs. `cluster_id` is the
+    cluster whose backups the location holds. A cluster that begins anew from its settings has the same id,
+    but another `birth`. 0: the store has no birth, or the file lacks this field.
     """
 
     format_version: int = _FIRST_FORMAT
@@ -163,7 +163,7 @@ class Chain(msgspec.Struct, frozen=True, kw_only=True):
     Every revision from `base_revision` to `last` can be restored from it.
 
     Attributes:
-        birth: as in `PlaceNote`, for a place that has lost that file or forbids replacing it.
+        birth: as in `LocationNote`, for a location that has lost that file or forbids replacing it.
         writer: the fencing token of the lock that the writer of this list held.
         base_time_ms: a time at which the base's revision existed.
         base: the parts of the full copy.
@@ -174,7 +174,7 @@ class Chain(msgspec.Struct, frozen=True, kw_only=True):
             file lacks this field, and the chain can be restored but not continued.
         base_keys: the store's own count of the keys that the base must have.
         added_keys: how many more keys the changes create than they delete.
-        users: the users and roles when this list was written; see `users`. None: the place keeps none.
+        users: the users and roles when this list was written; see `users`. None: the location keeps none.
     """
 
     format_version: int = _FIRST_FORMAT
@@ -270,7 +270,7 @@ def last_revision_of(path: str) -> int:
     return int(number if kind == "changes" else folder)
 
 
-def seal(content: PlaceNote | Chain) -> bytes:
+def seal(content: LocationNote | Chain) -> bytes:
     """Return the bytes of a JSON file: the content and its checksum."""
     body = msgspec.json.encode(content)
     return msgspec.json.encode(_Sealed(msgspec.Raw(body), hashlib.sha256(body).hexdigest())) + b"\n"

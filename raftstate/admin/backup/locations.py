@@ -48,7 +48,7 @@ class BucketFullError(NoRoomError):
 
 
 class RefusedError(StorageError):
-    """The place works, but its rights or rules forbid a request."""
+    """The location works, but its rights or rules forbid a request."""
 
 
 class ArchivedError(DataLossError):
@@ -68,7 +68,7 @@ class Files(Protocol):
     def probe(self, path: str) -> bool:
         """Read the first byte of a file that is not empty; return whether the file exists.
 
-        Raises `DataLossError` if the place works, but can't or won't hand out this file.
+        Raises `DataLossError` if the location works, but can't or won't hand out this file.
         """
 
     def write(self, path: str, content: bytes) -> None:
@@ -77,7 +77,7 @@ class Files(Protocol):
     def create(self, path: str, content: bytes) -> bool:
         """Write a file if it doesn't exist yet; return whether it was written.
 
-        Not every place can check and write in one step. `claims` keeps two processes apart there.
+        Not every location can check and write in one step. `claims` keeps two processes apart there.
         """
 
     def remove(self, path: str) -> None:
@@ -90,26 +90,26 @@ class Files(Protocol):
         """Return the size in bytes of each file in a folder and below it, by path."""
 
 
-def is_url(place: str) -> bool:
-    """Return whether a place is a URL, and so no folder."""
-    return _URL.match(place) is not None
+def is_url(location: str) -> bool:
+    """Return whether a location is a URL, and so no folder."""
+    return _URL.match(location) is not None
 
 
-def place_name(place: str) -> str:
-    """Return the `Files.name` of a place, also of one that can't be opened. It contains no secrets."""
-    if not is_url(place):
-        return str(Path(place).absolute())
-    if _PLAIN_URL.fullmatch(place):
-        return place
+def location_name(location: str) -> str:
+    """Return the `Files.name` of a location, also of one that can't be opened. It contains no secrets."""
+    if not is_url(location):
+        return str(Path(location).absolute())
+    if _PLAIN_URL.fullmatch(location):
+        return location
     # A password may contain a slash or a question mark, and a query an at sign.
-    scheme, _, rest = place.partition("://")
+    scheme, _, rest = location.partition("://")
     before_query = re.split("[?#]", rest)[0]
     is_ambiguous = "@" in rest[len(before_query) :]
     return f"{scheme}://{'***' if is_ambiguous else before_query.rpartition('@')[2]}"
 
 
 async def run_to_end(function: Callable[..., T], *args: Any) -> T:
-    """Call a function that writes to the place, in another thread, and wait for it even when cancelled.
+    """Call a function that writes to the location, in another thread, and wait for it even when cancelled.
 
     A cancelled backup releases its lock. No write may still be running then.
     """
@@ -147,7 +147,7 @@ class Folder(Files):
     @property
     def name(self) -> str:
         """The absolute path."""
-        return place_name(str(self._path))
+        return location_name(str(self._path))
 
     @override
     def read(self, path: str) -> bytes | None:

@@ -26,12 +26,12 @@ _BIRTH_POLL_S = 0.05
 
 
 class Marks:
-    """The marks of one holder of a place's lock. `place`: its name, for messages."""
+    """The marks of one holder of a location's lock. `location`: its name, for messages."""
 
-    def __init__(self, client: AsyncClient, lock: AsyncLock, place: str) -> None:
+    def __init__(self, client: AsyncClient, lock: AsyncLock, location: str) -> None:
         self._client = client
         self._lock = lock
-        self._place = place
+        self._location = location
         self._run = secrets.token_hex(8)
         """The prefix of all marks that this object puts."""
         self._revision = lock.token
@@ -85,13 +85,13 @@ class Marks:
 
     def _lost(self) -> LockLostError:
         return LockLostError(
-            f"another backup may be writing to {self._place} by now, or the store went back to an old copy of"
-            " its data; run the backup again"
+            f"another backup may be writing to {self._location} by now, or the store went back to an old copy"
+            " of its data; run the backup again"
         )
 
 
-def place_id_of(mark: Mark) -> str:
-    """Return the id of the place for which a mark was put. The lock is named after it."""
+def location_id_of(mark: Mark) -> str:
+    """Return the id of the location for which a mark was put. The lock is named after it."""
     return mark.key.removeprefix(LOCKS_PREFIX.decode()).partition("/")[0]
 
 

@@ -1,6 +1,6 @@
 """Reads backups: finds the chain for a revision or a time, returns its content, and checks it for damage.
 
-A *place* is the folder or bucket with the backups. A *chain* is a full copy of the store, its *base*, plus
+A *location* is the folder or bucket with the backups. A *chain* is a full copy of the store, its *base*, plus
 the changes after it, stored in files called *parts*. `layout` has the format.
 """
 
@@ -15,7 +15,7 @@ from operator import attrgetter
 
 import msgspec
 
-from raftstate.admin.backup.catalog import PLACE_LOST, Catalog, MissingPartError
+from raftstate.admin.backup.catalog import LOCATION_LOST, Catalog, MissingPartError
 from raftstate.admin.backup.key_file import KeyFile, check_key_file, read_key_file
 from raftstate.admin.backup.layout import BackupRecord, Chain, Moment, Part, PartNote, SavedUsers
 from raftstate.admin.backup.lease_ends import LeaseEnds
@@ -29,9 +29,9 @@ class Selection:
     """A chain, and the revision up to which a restore reads it.
 
     `time_ms`: a time at which that revision existed. None: the user asked for a revision, not a time.
-    `keys`: the place's key file, which has the current encryption keys. It is emptied if all of them were
+    `keys`: the location's key file, which has the current encryption keys. It is emptied if all of them were
     created after the revision. None: there is no key file.
-    `users`: the place's newest users and roles. None: it keeps none.
+    `users`: the location's newest users and roles. None: it keeps none.
     """
 
     chain: Chain
@@ -180,7 +180,7 @@ def read_parts(
     """Yield the parts of a selection, up to its revision. Each part is checked first.
 
     Args:
-        catalog: the catalog of the place.
+        catalog: the catalog of the location.
         selection: the chain and the revision.
         read: called with the size of each part's file in bytes.
         leases: gets each part.
@@ -281,21 +281,21 @@ def verify(
     """Read and check all backups. Return the chains whose lists are readable, and a message for each problem.
 
     Args:
-        catalog: the catalog of the place.
+        catalog: the catalog of the location.
         warn: called for each folder that may have lost its list, or may be an unfinished copy.
         damaged: called with each returned chain that has a problem.
 
     Raises:
         FailedPreconditionError: there is no backup.
         OutOfRangeError: there is only an unfinished backup.
-        StorageError: the place failed.
+        StorageError: the location failed.
     """
     problems: list[str] = []
     catalog = Catalog(catalog.files, problems.append)
     try:
-        catalog.place()  # if there is no backup, raise before `reading` writes to the place
+        catalog.location()  # if there is no backup, raise before `reading` writes to the location
     except DataLossError as error:
-        outlook = "The next backup writes it again" if catalog.recovered_place() else PLACE_LOST
+        outlook = "The next backup writes it again" if catalog.recovered_location() else LOCATION_LOST
         problems.append(f"{error.message}. {outlook}")
     with catalog.reading():
         chains = catalog.chains()

@@ -21,7 +21,7 @@ _AGE_MS_MAX = 24 * 3_600_000
 
 @contextmanager
 def marked(files: Files) -> Iterator[bool]:
-    """Set a mark within this context. Yields False if this user can't write to the place."""
+    """Set a mark within this context. Yields False if this user can't write to the location."""
     path = f"{_FOLDER}/{time.time_ns() // 1_000_000}-{secrets.token_hex(4)}"
     try:
         files.write(path, b"")

@@ -1,7 +1,4 @@
-"""The rows that a restore chooses from. They wait in a temporary file, since they may not fit into memory.
-
-A "thing" is one object of a model with all its rows, such as a job; see `models.things`.
-"""
+"""The rows that a restore chooses from. They wait in a temporary file, since they may not fit into memory."""
 
 from __future__ import annotations
 
@@ -18,16 +15,16 @@ from raftstate.encryption.sealing import ID, is_sealed
 from raftstate.models.base.middleware import MiddlewareStore
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import pack, unpack
-from raftstate.models.things.model import ThingId
-from raftstate.models.things.things import Things
+from raftstate.models.objects.model import ObjectId
+from raftstate.models.objects.registry import Objects
 from raftstate.protocol import backup_note
 from raftstate.protocol.types import RangeResult
 
-# `thing`: NULL if the row is no part of a thing, and empty if its key does not name its thing.
+# `object`: NULL if the row is no part of an object, and empty if its key does not name its object.
 # `lease`: text, because an id may not fit a signed integer.
 _SCHEMA = """
-    CREATE TABLE rows (key BLOB PRIMARY KEY, thing, key_id, is_wanted, created, changed, value, lease);
-    CREATE INDEX by_thing ON rows (thing, key);
+    CREATE TABLE rows (key BLOB PRIMARY KEY, object, key_id, is_wanted, created, changed, value, lease);
+    CREATE INDEX by_object ON rows (object, key);
     CREATE TABLE counted (key BLOB PRIMARY KEY) WITHOUT ROWID;
     CREATE TABLE leased (key BLOB PRIMARY KEY) WITHOUT ROWID;
 """
@@ -35,10 +32,10 @@ _ROW = "SELECT key, value, created, changed, lease FROM rows"
 
 
 class SavedRows:
-    """Rows as they were stored. A row is *wanted* if it has the prefix; a thing may need others, too."""
+    """Rows as they were stored. A row is *wanted* if it has the prefix; an object may need others, too."""
 
-    def __init__(self, things: Things, prefix: bytes) -> None:
-        self._things = things
+    def __init__(self, objects: Objects, prefix: bytes) -> None:
+        self._objects = objects
         self._prefix = prefix
         self._db = sqlite3.connect("")  # a private file that goes with the process
         self._db.executescript(_SCHEMA)
@@ -70,11 +67,11 @@ class SavedRows:
         """Keep a row, if it may be needed."""
         key = record.key
         value = record.value
-        thing = self._things.thing_of(key)
+        obj = self._objects.object_of(key)
         label: bytes | None = None
-        if thing:
-            label = _label(thing)
-        elif not self._things.stands_alone(key):
+        if obj:
+            label = _label(obj)
+        elif not self._objects.stands_alone(key):
             label = b""
         is_wanted = key.startswith(self._prefix)
         if is_wanted or label is not None:
@@ -104,9 +101,9 @@ class SavedRows:
         self._db.create_function("is_dropped", 1, key_ids.__contains__)
         self._db.execute("DELETE FROM rows WHERE key_id NOTNULL AND is_dropped(key_id)")
 
-    def drop(self, thing: ThingId) -> None:
-        """Forget a thing's rows."""
-        self._db.execute("DELETE FROM rows WHERE thing = ?", (_label(thing),))
+    def drop(self, obj: ObjectId) -> None:
+        """Forget an object's rows."""
+        self._db.execute("DELETE FROM rows WHERE object = ?", (_label(obj),))
 
     def get(self, key: bytes) -> Row | None:
         """Return a row, or None."""
@@ -125,21 +122,21 @@ class SavedRows:
         return [_row_of(each) for each in found]
 
     def standalone_rows(self) -> Iterator[Row]:
-        """Yield the wanted rows that are no part of a thing."""
-        return self._rows("thing ISNULL ORDER BY key")
+        """Yield the wanted rows that are no part of an object."""
+        return self._rows("object ISNULL ORDER BY key")
 
-    def things(self) -> list[ThingId]:
-        """Return the things that have a wanted row."""
-        found = self._db.execute("SELECT DISTINCT thing FROM rows WHERE thing > x'' AND is_wanted")
-        return [ThingId(cast(str, names[0]), names[1:]) for names in (unpack(label) for [label] in found)]
+    def objects(self) -> list[ObjectId]:
+        """Return the objects that have a wanted row."""
+        found = self._db.execute("SELECT DISTINCT object FROM rows WHERE object > x'' AND is_wanted")
+        return [ObjectId(cast(str, names[0]), names[1:]) for names in (unpack(label) for [label] in found)]
 
-    def keys_naming(self, thing: ThingId) -> list[bytes]:
-        """Return the keys of a thing's own rows, and of those that list it."""
-        return [key for [key] in self._db.execute("SELECT key FROM rows WHERE thing = ?", (_label(thing),))]
+    def keys_naming(self, obj: ObjectId) -> list[bytes]:
+        """Return the keys of an object's own rows, and of those that list it."""
+        return [key for [key] in self._db.execute("SELECT key FROM rows WHERE object = ?", (_label(obj),))]
 
     def shared_keys(self) -> list[bytes]:
-        """Return the keys of the models' rows that don't name their thing."""
-        return [key for [key] in self._db.execute("SELECT key FROM rows WHERE thing = x''")]
+        """Return the keys of the models' rows that don't name their object."""
+        return [key for [key] in self._db.execute("SELECT key FROM rows WHERE object = x''")]
 
     def mark_handled(self, keys: Iterable[bytes]) -> int:
         """Mark rows as handled. Return how many were not marked before: forks share rows."""
@@ -147,7 +144,7 @@ class SavedRows:
 
     def unhandled_rows(self) -> Iterator[Row]:
         """Yield the wanted rows of models that are not marked as handled."""
-        return self._rows("thing NOTNULL AND is_wanted AND key NOT IN counted")
+        return self._rows("object NOTNULL AND is_wanted AND key NOT IN counted")
 
     def _rows(self, condition: str, *values: bytes) -> Iterator[Row]:
         return (_row_of(each) for each in self._db.execute(f"{_ROW} WHERE {condition}", values))
@@ -193,5 +190,5 @@ def _refuse_write(*_: object) -> NoReturn:
     raise AssertionError("saved rows are only read")
 
 
-def _label(thing: ThingId) -> bytes:
-    return pack((thing.kind, *thing.path))
+def _label(obj: ObjectId) -> bytes:
+    return pack((obj.kind, *obj.path))

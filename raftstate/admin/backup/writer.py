@@ -1,8 +1,8 @@
-"""Takes backups of a cluster into a folder or a bucket, which is called the *place*.
+"""Takes backups of a cluster into a folder or a bucket, which is called the *location*.
 
-A place holds *chains*. A chain is a full copy of the store, its *base*, plus the changes after it. Its data
-files are called *parts*, and a JSON file, the chain's *list*, names them. `layout` has the format.
-This module decides which chain gets what, and `chain_writer` writes it.
+A location holds *chains*. A chain is a full copy of the store, its *base*, plus the changes after it. Its
+data files are called *parts*, and a JSON file, the chain's *list*, names them. `layout` has the format. This
+module decides which chain gets what, and `chain_writer` writes it.
 
 The first backup copies the base: all pairs as of one revision, read page by page from a follower. A watch
 delivers the changes after it. After an interruption, the next backup continues after the last part that a
@@ -30,7 +30,7 @@ from msgspec.structs import replace
 from raftstate._util.threads import to_thread
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.chain_writer import ChainWriter, Progress, Target, is_full
-from raftstate.admin.backup.layout import Chain, Moment, PlaceNote, is_part
+from raftstate.admin.backup.layout import Chain, LocationNote, Moment, is_part
 from raftstate.admin.backup.locations import BucketFullError, Files, NoRoomError, run_to_end
 from raftstate.admin.backup.pending import PendingChanges
 from raftstate.admin.backup.proof import LOCKS_PREFIX, count_keys, read_birth
@@ -64,7 +64,7 @@ PROBE_S = 3_600.0
 RENEWALS_S = 5.0
 """While no key changes, leases are checked for renewals at most this often."""
 LOCK_TTL_S = 10.0
-"""When a backup is killed, its place stays locked for this time."""
+"""When a backup is killed, its location stays locked for this time."""
 LOCK_WAIT_S = 3 * LOCK_TTL_S
 TIMEOUT_S = 30.0
 """Once a cluster has answered, a backup waits at least this long for each answer. Nobody waits for a backup,
@@ -78,19 +78,19 @@ _CAUGHT_UP_S = 10.0
 _KEEP_LONGER = "keep history longer (in a cluster, raise history_retention_s)"
 
 
-class PlaceInUseError(FailedPreconditionError):
-    """Another backup is writing to the place."""
+class LocationInUseError(FailedPreconditionError):
+    """Another backup is writing to the location."""
 
 
 @dataclass(eq=False)
 class Backup:
-    """Takes backups of one cluster into one place. Use `begin_backup`, which locks the place first."""
+    """Takes backups of one cluster into one location. Use `begin_backup`, which locks the location first."""
 
     _client: AsyncClient
     _catalog: Catalog
     _lock: AsyncLock
-    """The lock on the place. It must be held."""
-    _place: PlaceNote
+    """The lock on the location. It must be held."""
+    _location: LocationNote
     _warn: Callable[[str], None]
     """Called with warnings for the user."""
     _progress: Callable[[Progress], None]
@@ -99,7 +99,7 @@ class Backup:
 
     def __post_init__(self) -> None:
         self._chains = ChainWriter(
-            self._client, self._catalog, self._lock, self._place, self._warn, self._progress, self._users
+            self._client, self._catalog, self._lock, self._location, self._warn, self._progress, self._users
         )
         self._marks = self._chains.marks
         self._keys = self._chains.keys
@@ -133,18 +133,19 @@ class Backup:
             The chain with the new restore point. It has every write that was acknowledged before the call.
 
         Raises:
-            StorageError: the place failed.
-            WrongClusterError: another cluster has claimed the place meanwhile.
-            FailedPreconditionError: the place holds later revisions than the cluster, or keys that it lost.
+            StorageError: the location failed.
+            WrongClusterError: another cluster has claimed the location meanwhile.
+            FailedPreconditionError: the location holds later revisions than the cluster, or keys that it
+                lost.
             LockLostError: the cluster was unreachable for so long that the lock expired, or it went back.
             DataLossError: the store is damaged, so that a copy would lack keys. Or a new copy can't be read.
             OutOfRangeError: the cluster's history was compacted before everything was copied.
             RaftstateError: the cluster did not answer.
         """
         self._has_checked_revisions = False
-        if not self._place.birth:  # an upgrade may have given the cluster one
-            self._place = replace(self._place, birth=await read_birth(self._client))
-            self._chains.place = self._place
+        if not self._location.birth:  # an upgrade may have given the cluster one
+            self._location = replace(self._location, birth=await read_birth(self._client))
+            self._chains.location = self._location
         mark = await self._marks.put()
         # Ask now: storing the changes may take minutes, in which others write.
         time_ms = (await latest(self._client)).time_ms
@@ -226,7 +227,7 @@ class Backup:
     async def prune(self, keep: int, every_s: float = 0) -> list[Chain]:
         """Remove old chains by `Catalog.prune`, and the files that were kept for an earlier reader."""
         self._lock.check()
-        await to_thread(self._catalog.confirm, self._place)
+        await to_thread(self._catalog.confirm, self._location)
         removed = await run_to_end(self._catalog.prune, keep, self._warn, every_s)
         if removed:
             self._freed_at = time.monotonic()
@@ -240,11 +241,11 @@ class Backup:
 
         None: there is no chain that can be extended, so everything must be copied.
         """
-        await to_thread(self._catalog.confirm, self._place)
+        await to_thread(self._catalog.confirm, self._location)
         chain = await self._take_over(target.mark.revision)
         await self._keys.store()
-        # Both may refuse this cluster. Then a place without a birth must not get this cluster's.
-        await run_to_end(self._catalog.renew, self._place, self._warn)
+        # Both may refuse this cluster. Then a location without a birth must not get this cluster's.
+        await run_to_end(self._catalog.renew, self._location, self._warn)
         if chain is None:
             return None
         if self._keys.are_in_parts_of(chain):
@@ -274,7 +275,7 @@ class Backup:
         return None
 
     async def _take_over(self, revision: int) -> Chain | None:
-        """Take over the place from the previous holder of the lock.
+        """Take over the location from the previous holder of the lock.
 
         The lists of the newest chain and of an unfinished copy are saved again under this lock's token. So if
         the previous holder is paused in the middle of a write, and finishes it later, its list is ignored.
@@ -285,8 +286,8 @@ class Backup:
 
         Returns the newest chain, or None if there is none or one of its files is missing or truncated.
 
-        Raises `FailedPreconditionError` if the place holds later revisions than the cluster. The chain with
-        the highest revision counts as the newest, so a new chain would be overlooked.
+        Raises `FailedPreconditionError` if the location holds later revisions than the cluster. The chain
+        with the highest revision counts as the newest, so a new chain would be overlooked.
         """
         chains = await to_thread(self._catalog.chains)
         begun = await to_thread(self._catalog.begun)
@@ -298,7 +299,7 @@ class Backup:
             raise FailedPreconditionError(
                 f"the cluster is at revision {revision:,}, but {self._catalog.files.name} already holds its"
                 f" revision {max(chain.last, chain.writer):,}: the cluster went back to an old copy of its"
-                " data. Give another place, or bring the newer data back with `raftstate restore`"
+                " data. Give another location, or bring the newer data back with `raftstate restore`"
             )
         self._has_checked_revisions = True
         self._users.saved = newest_users(chains if begun is None else [*chains, begun])
@@ -323,9 +324,9 @@ class Backup:
         """Add a restore point to the chain, and tell the cluster the time of its last backup."""
         point = Moment(chain.last, time.time_ns() // 1_000_000)
         points = listed_points((*chain.points, point), keep, every_s)
-        chain = self._keys.stamp(replace(chain, birth=self._place.birth, points=points))
+        chain = self._keys.stamp(replace(chain, birth=self._location.birth, points=points))
         chain = await self._chains.save(chain)
-        await note_success(self._client, point, self._catalog.files.name, self._place.cluster_id)
+        await note_success(self._client, point, self._catalog.files.name, self._location.cluster_id)
         return chain
 
     async def _probe(self, chain: Chain) -> None:
@@ -412,20 +413,20 @@ async def begin_backup(
     progress: Callable[[Progress], None] = lambda done: None,
     with_users: bool = True,
 ) -> AsyncIterator[Backup]:
-    """Lock a place, and yield an object that takes backups of a cluster into it.
+    """Lock a location, and yield an object that takes backups of a cluster into it.
 
     Args:
         client: a client of the cluster, for this backup alone: its timeout and its node for reads change.
-        files: the files of the place.
+        files: the files of the location.
         warn: called with warnings for the user.
         progress: called after each part of a full copy.
         with_users: whether to save users and roles; see `UserSaver`.
 
     Raises:
-        WrongClusterError: the place holds backups of another cluster, even if that has the same id.
-        PlaceInUseError: another backup is writing to the place.
-        FailedPreconditionError: the place holds other files.
-        StorageError: the place failed.
+        WrongClusterError: the location holds backups of another cluster, even if that has the same id.
+        LocationInUseError: another backup is writing to the location.
+        FailedPreconditionError: the location holds other files.
+        StorageError: the location failed.
         RaftstateError: the cluster did not answer.
     """
     require_history(client.endpoints, "support these backups; use `etcdctl snapshot save`")
@@ -436,16 +437,16 @@ async def begin_backup(
         with suppress(InvalidArgumentError):  # the node has just been removed; then any other node will do
             client.read_from(source.endpoint)
     catalog = Catalog(files, warn)
-    place = await run_to_end(catalog.claim, nodes[0].cluster_id, await read_birth(client))
-    lock = client.lock(LOCKS_PREFIX + place.id.encode(), ttl=LOCK_TTL_S)
+    location = await run_to_end(catalog.claim, nodes[0].cluster_id, await read_birth(client))
+    lock = client.lock(LOCKS_PREFIX + location.id.encode(), ttl=LOCK_TTL_S)
     try:
         await lock.acquire(LOCK_WAIT_S)
     except DeadlineError as error:
-        raise PlaceInUseError(
+        raise LocationInUseError(
             f"another backup into {files.name} is running, or the cluster does not answer"
         ) from error
     try:
-        yield Backup(client, catalog, lock, place, warn, progress, UserSaver(client, with_users, warn))
+        yield Backup(client, catalog, lock, location, warn, progress, UserSaver(client, with_users, warn))
     except BaseException:
         with suppress(RaftstateError):  # the first error matters more, and the lock expires by itself
             await lock.release()

@@ -198,7 +198,7 @@ def judge_backup(pair: KeyValue | None, notes: Sequence[KeyValue], cluster_ids: 
         return warning(
             "backup",
             f"none since this cluster was restored; {last.place} belongs to the one before it",
-            "take one into a new place (raftstate backup), and have a service repeat it",
+            "take one into a new location (raftstate backup), and have a service repeat it",
         )
     hours = (time.time() - last.time_ms / 1_000) / 3_600
     found = f"the last one ended {hours:.1f} hours ago, in {last.place}"

@@ -9,8 +9,8 @@ import msgspec
 from typing_extensions import override
 
 from raftstate.admin.export.checks import require_length, require_new, require_size
-from raftstate.admin.export.lines import Count, Found, Line, Name, Part, ThingLine, Wanted
-from raftstate.admin.export.staging import BATCH_BYTES, LONG_AGO_MS, apply, disturbed
+from raftstate.admin.export.lines import Count, Found, Line, Name, ObjectLine, Part, Wanted
+from raftstate.admin.export.staging import BATCH_BYTES, LONG_AGO_MS, apply, concurrent_change_error
 from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of, keep_fields, ms_of
 from raftstate.admin.export.values import NULL, Data, data_of, same_fields
 from raftstate.errors import InvalidArgumentError
@@ -66,8 +66,8 @@ class TransitionLine(Part, frozen=True, kw_only=True, tag="transition"):
         return msgspec.msgpack.encode(noted)
 
 
-class AgentLine(ThingLine, frozen=True, kw_only=True, tag="agent"):
-    """An agent. `event` is the last one that it accepted, and `position` its place in the history."""
+class AgentLine(ObjectLine, frozen=True, kw_only=True, tag="agent"):
+    """An agent. `event` is the last one that it accepted, and `position` its number in the history."""
 
     PARTS = (TransitionLine,)
 
@@ -174,7 +174,7 @@ class AgentLine(ThingLine, frozen=True, kw_only=True, tag="agent"):
         rows = AgentRows(store)
         old = await rows.stored(self.name)
         if old is not None and not ((replaces or old.is_expired(store)) and await rows.remove(old, None)):
-            raise disturbed()
+            raise concurrent_change_error()
         agent_store = rows.owned(self.name, self.owner)
         log = rows.log(self.name)
         old = None

@@ -14,7 +14,7 @@ import msgspec
 from typing_extensions import override
 
 from raftstate.admin.export.checks import require_length, require_new, require_size
-from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, ThingLine, Wanted, named
+from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, ObjectLine, Part, Wanted, named
 from raftstate.admin.export.staging import BATCH_BYTES, LONG_AGO_MS, apply, stamp_fields
 from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of
 from raftstate.admin.export.values import Data, data_of, optional, raw_of
@@ -103,7 +103,7 @@ class MessageLine(Part, frozen=True, kw_only=True, tag="message"):
         return len(encoded) + len(texts.encode())
 
 
-class ConversationLine(ThingLine, frozen=True, kw_only=True, tag="conversation"):
+class ConversationLine(ObjectLine, frozen=True, kw_only=True, tag="conversation"):
     """A conversation. `updated_at` orders an owner's conversations."""
 
     PARTS = (MessageLine,)

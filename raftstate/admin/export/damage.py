@@ -1,6 +1,6 @@
-"""Finds the damaged things of a store, and hides them from an export.
+"""Finds the damaged objects of a store, and hides them from an export.
 
-A *thing* is damaged if one of its rows can't be read, or is missing. The rows of lists don't count, because
+An *object* is damaged if one of its rows can't be read, or is missing. The rows of lists don't count, because
 they can be rebuilt.
 """
 
@@ -17,8 +17,8 @@ from raftstate.models.base.middleware import MiddlewareStore
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import format_key, unpack
-from raftstate.models.things.model import ThingId
-from raftstate.models.things.things import Things
+from raftstate.models.objects.model import ObjectId
+from raftstate.models.objects.registry import Objects
 from raftstate.protocol.limits import ALL_KEYS
 from raftstate.protocol.types import RangeResult
 
@@ -29,30 +29,34 @@ async def refuse_writes(*_: object) -> NoReturn:
 
 
 class WithoutDamage(MiddlewareStore):
-    """A snapshot of a store, without its damaged things. Call `find_damage` first."""
+    """A snapshot of a store, without its damaged objects. Call `find_damage` first."""
 
     def __init__(self, snapshot: MiddlewareStore) -> None:
         super().__init__(snapshot, refuse_writes)
-        self._things = Things(self)
-        self._hidden: set[ThingId] = set()
+        self._objects = Objects(self)
+        self._hidden: set[ObjectId] = set()
         self._hidden_keys: set[bytes] = set()
 
     async def find_damage(self) -> list[str]:
-        """Read the whole store, and return the names of the things and keys that are hidden from now on.
+        """Read the whole store, and return the names of the objects and keys that are hidden from now on.
 
-        Raises DataLossError if a key can't be read. Then it is unknown which thing the row belongs to.
+        Raises DataLossError if a key can't be read. Then it is unknown which object the row belongs to.
         """
-        things = self._things
+        objects = self._objects
         async for _ in scan(self, b"\x00", ALL_KEYS):
             pass  # `range` notes the damaged rows
         # Rows without a root are no sign of damage: an unfinished delete leaves them, too.
-        broken = [each for each in await things.broken() if await things.models[each.kind].exists(each.path)]
-        self._hidden = {*broken, *filter(None, map(things.thing_of, self._hidden_keys))}
-        keys = (f"key {format_key(key)}" for key in self._hidden_keys if things.stands_alone(key))
+        broken = [
+            each for each in await objects.broken() if await objects.models[each.kind].exists(each.path)
+        ]
+        self._hidden = {*broken, *filter(None, map(objects.object_of, self._hidden_keys))}
+        keys = (f"key {format_key(key)}" for key in self._hidden_keys if objects.stands_alone(key))
         return sorted([*map(str, self._hidden), *keys])
 
     def _is_hidden(self, key: bytes) -> bool:
-        return key in self._hidden_keys or (bool(self._hidden) and self._things.thing_of(key) in self._hidden)
+        return key in self._hidden_keys or (
+            bool(self._hidden) and self._objects.object_of(key) in self._hidden
+        )
 
     @override
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
@@ -81,8 +85,8 @@ class WithoutDamage(MiddlewareStore):
         try:
             return await self.inner.get(row.key)
         except DataLossError:
-            thing = self._things.thing_of(row.key)
-            # If a row of a list has no value, its reader turns to the thing itself.
-            if thing is None or not self._things.models[thing.kind].is_list_row(unpack(row.key)):
+            obj = self._objects.object_of(row.key)
+            # If a row of a list has no value, its reader turns to the object itself.
+            if obj is None or not self._objects.models[obj.kind].is_list_row(unpack(row.key)):
                 self._hidden_keys.add(row.key)
             return row

@@ -1,7 +1,7 @@
 """Reads and parses the file of an import.
 
-The file has a JSON line for each *thing*, such as a conversation, followed by a line for each of its *parts*,
-such as messages. `lines` has the format.
+The file has a JSON line for each *object*, such as a conversation, followed by a line for each of its
+*parts*, such as messages. `lines` has the format.
 
 Every mistake raises `InvalidArgumentError` with the number of its line.
 """
@@ -23,7 +23,7 @@ from typing import IO, Any
 import msgspec
 
 from raftstate._util.textfile import EncodingError, lines_of
-from raftstate.admin.export.lines import FORMAT, End, Line, Part, Start, ThingLine
+from raftstate.admin.export.lines import FORMAT, End, Line, ObjectLine, Part, Start
 from raftstate.admin.export.values import Data, RowData, data_of, from_json
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.delta import STATE_BYTES_MAX
@@ -34,7 +34,7 @@ from raftstate.models.codec.note_bytes import attach
 from raftstate.protocol.limits import VALUE_BYTES_MAX
 
 _HELD_BYTES = 1 << 20
-"""A thing's parts stay in memory up to this size. The rest goes to a temporary file."""
+"""An object's parts stay in memory up to this size. The rest goes to a temporary file."""
 _PIECE_LENGTH = 1 << 20
 _MESSAGE_LENGTH_MAX = 1_000
 _JSON_GROWTH = 11
@@ -43,15 +43,15 @@ _LARGE_TYPES = re.compile(r'"type"\s*:\s*"(checkpoint|step|memory|session|thread
 """These lines are stored compressed, or in many rows. So they can hold more than a value."""
 
 
-class ExportedThing:
-    """A thing with its parts. Iterating yields the parts, any number of times. Close it after use."""
+class ExportedObject:
+    """An object with its parts. Iterating yields the parts, any number of times. Close it after use."""
 
-    def __init__(self, thing: ThingLine, number: int, size_bytes: int) -> None:
-        self.thing = thing
+    def __init__(self, obj: ObjectLine, number: int, size_bytes: int) -> None:
+        self.obj = obj
         self.number = number
-        """The line number of the thing."""
+        """The line number of the object."""
         self.current = number
-        """The line number for error messages: that of the part being iterated over, or else of the thing."""
+        """The line number for error messages: that of the part being iterated over, or else of the object."""
         self.size_bytes = size_bytes
         """The size of its lines."""
         self._held: list[tuple[int, Part]] = []
@@ -97,13 +97,13 @@ def bad_line(number: int, why: str) -> InvalidArgumentError:
 
 
 def entries_of(
-    path: Path, kinds: Sequence[type[ThingLine]], store: Store, *, renews: bool
-) -> Generator[ExportedThing]:
-    """Yield the things of a file, for a store; see `Line.with_deadline`. Raises OSError, too."""
+    path: Path, kinds: Sequence[type[ObjectLine]], store: Store, *, renews: bool
+) -> Generator[ExportedObject]:
+    """Yield the objects of a file, for a store; see `Line.with_deadline`. Raises OSError, too."""
     parents = {part: kind for kind in kinds for part in kind.PARTS}
     known: list[type[Line]] = [Start, End, *kinds, *parents]
     types = {each.kind(): each for each in known}
-    entry: ExportedThing | None = None
+    entry: ExportedObject | None = None
     start_line = 0
     try:
         for number, text in _read_lines(path):
@@ -114,8 +114,8 @@ def entries_of(
             if entry is not None:
                 done, entry = entry, None
                 yield done
-            if isinstance(line, ThingLine):
-                entry = ExportedThing(line, number, len(text))
+            if isinstance(line, ObjectLine):
+                entry = ExportedObject(line, number, len(text))
             elif isinstance(line, Start):
                 _check_start(line, number, start_line)
                 start_line = number
@@ -132,10 +132,10 @@ def entries_of(
 
 
 def _check_place(
-    part: Part, number: int, kind: type[ThingLine], entry: ExportedThing | None
-) -> ExportedThing:
-    if entry is None or type(entry.thing) is not kind or entry.thing.identity[-1] != part.of:
-        above = "no such line" if entry is None else f"{entry.thing.label} in line {entry.number}"
+    part: Part, number: int, kind: type[ObjectLine], entry: ExportedObject | None
+) -> ExportedObject:
+    if entry is None or type(entry.obj) is not kind or entry.obj.identity[-1] != part.of:
+        above = "no such line" if entry is None else f"{entry.obj.label} in line {entry.number}"
         raise bad_line(
             number,
             f"this {part.kind()} must follow the line of {kind.kind()} {part.of!r:.80}, but it follows"

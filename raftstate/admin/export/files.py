@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator, Iterable
 
 from typing_extensions import override
 
-from raftstate.admin.export.lines import Found, Line, Name, Part, ThingLine, Wanted, named
-from raftstate.admin.export.staging import disturbed
+from raftstate.admin.export.lines import Found, Line, Name, ObjectLine, Part, Wanted, named
+from raftstate.admin.export.staging import concurrent_change_error
 from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of, keep_fields, ms_of
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.base.chunks import CHUNK_BYTES, ChunkWriter
@@ -26,7 +26,7 @@ class ContentLine(Part, frozen=True, kw_only=True, tag="content"):
     base64: bytes | None = None
 
 
-class FileLine(ThingLine, frozen=True, kw_only=True, tag="file"):
+class FileLine(ObjectLine, frozen=True, kw_only=True, tag="file"):
     """A file."""
 
     PARTS = (ContentLine,)
@@ -80,7 +80,7 @@ class FileLine(ThingLine, frozen=True, kw_only=True, tag="file"):
             times = ms_of(self.changed_at), until_ms
             await files.put(self.name, draft, bytes(pending), keep_ms, must_be_new=not replaces, times=times)
         except FileExistsError:
-            raise disturbed() from None
+            raise concurrent_change_error() from None
         finally:
             await draft.end()
         if replaces or draft.count:

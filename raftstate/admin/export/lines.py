@@ -1,7 +1,7 @@
 """The lines of an export, and what each model must provide.
 
-A *thing*, such as a conversation, takes one line. Its *parts*, such as messages, follow on lines of their
-own, so no line grows with the thing's history. This is a file format: fields are added with a default, and
+An *object*, such as a conversation, takes one line. Its *parts*, such as messages, follow on lines of their
+own, so no line grows with the object's history. This is a file format: fields are added with a default, and
 never renamed.
 """
 
@@ -76,13 +76,13 @@ class LeftOut(Line, frozen=True, kw_only=True):
 
 
 class Part(Line, frozen=True, kw_only=True):
-    """A part of the thing above it. `of` names that thing, so that no part can end up with another one."""
+    """A part of the object above it. `of` names that object, so that no part can end up with another one."""
 
     of: str
 
 
 class Wanted(NamedTuple):
-    """Which things to export. None: any. `ended`: only jobs that have ended, from `since` on."""
+    """Which objects to export. None: any. `ended`: only jobs that have ended, from `since` on."""
 
     owner: str | None = None
     name: str | None = None
@@ -92,21 +92,21 @@ class Wanted(NamedTuple):
 
 
 class Found(NamedTuple):
-    """A thing that the store has."""
+    """An object that the store has."""
 
     owner: str | None
 
 
-class ThingLine(Line, frozen=True, kw_only=True):
-    """The line of a thing. Subclasses have the fields `name` and `owner`, and implement the methods."""
+class ObjectLine(Line, frozen=True, kw_only=True):
+    """The line of an object. Subclasses have the fields `name` and `owner`, and implement the methods."""
 
     PARTS: ClassVar[tuple[type[Part], ...]] = ()
     MERGES: ClassVar[bool] = False
-    """Whether an import adds parts to a thing that exists."""
+    """Whether an import adds parts to an object that exists."""
 
     @property
     def identity(self) -> tuple[str, ...]:
-        """The names that identify it among the things of its type. Parts name the last element."""
+        """The names that identify it among the objects of its type. Parts name the last element."""
         return (self.name,)  # type: ignore[attr-defined]
 
     @property
@@ -116,7 +116,7 @@ class ThingLine(Line, frozen=True, kw_only=True):
 
     @property
     def lane(self) -> object:
-        """Things with the same lane are imported in the order of the file."""
+        """Objects with the same lane are imported in the order of the file."""
         return self.kind(), self.identity
 
     @property
@@ -126,19 +126,19 @@ class ThingLine(Line, frozen=True, kw_only=True):
 
     @classmethod
     def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """Yield the lines of all wanted things, each followed by those of its parts."""
+        """Yield the lines of all wanted objects, each followed by those of its parts."""
         raise NotImplementedError
 
     def check(self, parts: Iterable[Any], store: Store) -> None:
-        """Raise InvalidArgumentError if the thing can't be stored. This sends nothing."""
+        """Raise InvalidArgumentError if the object can't be stored. This sends nothing."""
         raise NotImplementedError
 
     async def find(self, store: Store) -> Found | None:
-        """Return the thing of this name in the store; None: there is none, or it has expired."""
+        """Return the object of this name in the store; None: there is none, or it has expired."""
         raise NotImplementedError
 
     async def write(self, parts: Iterable[Any], store: Store, *, replaces: bool) -> bool:
-        """Store the thing, and return whether anything was written.
+        """Store the object, and return whether anything was written.
 
         Raises ConflictError if another program got in between. It is then safe to call this again.
         """

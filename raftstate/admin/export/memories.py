@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from raftstate.admin.export.checks import require_new, require_size
-from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, ThingLine, Wanted, named
+from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, ObjectLine, Part, Wanted, named
 from raftstate.admin.export.staging import BATCH_BYTES
 from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of, keep_fields
 from raftstate.admin.export.values import Data, optional, raw_of, same_fields
@@ -115,16 +115,16 @@ class LearnedLine(Part, frozen=True, kw_only=True, tag="learned"):
 
 
 class _Edit(NamedTuple):
-    """One step of an import. With `place`: put `value` under that key. Else: add `record`, with `value` as
+    """One step of an import. With `list_row`: put `value` under that key. Else: add `record`, with `value` as
     its embedding.
     """
 
     record: MemoryRecord | None
-    place: tuple[Any, ...] | None
+    list_row: tuple[Any, ...] | None
     value: bytes | None
 
 
-class MemoriesLine(ThingLine, frozen=True, kw_only=True, tag="memories"):
+class MemoriesLine(ObjectLine, frozen=True, kw_only=True, tag="memories"):
     """The memories of an owner. An import adds those that the owner lacks."""
 
     PARTS = (MemoryLine, LearnedLine)
@@ -249,7 +249,7 @@ def _edits(parts: Iterable[MemoryLine | LearnedLine], store: Store) -> Iterator[
 
 
 def _first_key(rows: MemoryRows, edit: _Edit) -> bytes:
-    return rows.key(*edit.place or ()) if edit.record is None else rows.key_of(edit.record.id)
+    return rows.key(*edit.list_row or ()) if edit.record is None else rows.key_of(edit.record.id)
 
 
 async def _read_ahead(draft: Draft, edits: Sequence[_Edit]) -> None:
@@ -267,8 +267,8 @@ async def _apply(draft: Draft, edit: _Edit) -> bool:
         await draft.clear(record.id)
         if await draft.stored(record.id) is not None or await draft.same_as(record) is not None:
             return False
-    if edit.place is not None:
-        draft.write(draft.rows.key(*edit.place), edit.value)
+    if edit.list_row is not None:
+        draft.write(draft.rows.key(*edit.list_row), edit.value)
     elif record is not None:
         draft.insert(record, edit.value)
     return True

@@ -13,8 +13,14 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from raftstate.admin.export.checks import require_size
-from raftstate.admin.export.lines import Count, Found, Line, Name, Part, ThingLine, Wanted
-from raftstate.admin.export.staging import LONG_AGO_MS, apply, disturbed, operation_batches, sealed_for
+from raftstate.admin.export.lines import Count, Found, Line, Name, ObjectLine, Part, Wanted
+from raftstate.admin.export.staging import (
+    LONG_AGO_MS,
+    apply,
+    concurrent_change_error,
+    operation_batches,
+    sealed_for,
+)
 from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of, keep_fields, ms_of
 from raftstate.admin.export.values import Data, data_of
 from raftstate.errors import InvalidArgumentError
@@ -26,7 +32,7 @@ from raftstate.models.web_session.rows import HANDLE_LENGTH, SessionRecord, Sess
 from raftstate.protocol.operations import Put
 
 
-class SessionLine(ThingLine, frozen=True, kw_only=True, tag="session"):
+class SessionLine(ObjectLine, frozen=True, kw_only=True, tag="session"):
     """A session. `name` is its handle."""
 
     name: Name
@@ -84,7 +90,7 @@ class SessionLine(ThingLine, frozen=True, kw_only=True, tag="session"):
         old = await rows.stored(self.name)
         if old is not None:
             if not replaces and not old.is_expired(store):
-                raise disturbed()
+                raise concurrent_change_error()
             await apply(store, rows.removal(old))
         keep_ms, until_ms = deadline_of(self)
         record = SessionRecord(

@@ -1,4 +1,4 @@
-"""Speeds up an import: the things that are written at the same time share their reads and commits."""
+"""Speeds up an import: the objects that are written at the same time share their reads and commits."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Imports a thing, such as a workflow, in several transactions, so that nobody sees half of it.
+"""Imports an object, such as a workflow, in several transactions, so that nobody sees half of it.
 
-Until its last transaction, the thing is stored as *expired*. Readers take it for deleted. If the import is
+Until its last transaction, the object is stored as expired. Readers take it for deleted. If the import is
 interrupted, the next import deletes what is there, and so do `upkeep`, `forget`, and a program that uses the
 name. Each transaction compares the one before it, so an import notices if that happens while it runs.
 """
@@ -16,7 +16,7 @@ from raftstate.admin.export.times import deadline_of, keep_fields
 from raftstate.errors import ConflictError
 from raftstate.models.base import records
 from raftstate.models.base.change import Change, batches_with_last
-from raftstate.models.base.index.things import Indexed
+from raftstate.models.base.index.indexed import Indexed
 from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.store import Committed, Store
 from raftstate.models.base.ttl import WRITTEN, Stamp
@@ -26,13 +26,17 @@ from raftstate.protocol.operations import Delete, Put
 from raftstate.protocol.types import Timeout
 
 LONG_AGO_MS = 2
-"""The deadline of a thing that is being imported. Agents use 1 for one that is being deleted."""
+"""The deadline of an object that is being imported. Agents use 1 for one that is being deleted."""
 BATCH_BYTES = 500_000
-"""With room for the thing's own rows, a batch of this size fits into a transaction of an etcd."""
+"""With room for the object's own rows, a batch of this size fits into a transaction of an etcd."""
+_BATCH_OPERATIONS_MAX = 80
+"""The most operations in a batch. The rest of the transaction is for the object's record and its lists."""
+_WITH_LIST_ROWS_MAX = 110
+"""The most operations of a batch and its list rows together. etcd allows 126 in a transaction."""
 
 
-def disturbed() -> ConflictError:
-    """Return the error for a thing that somebody else has written or deleted during its import."""
+def concurrent_change_error() -> ConflictError:
+    """Return the error for an object that somebody else has written or deleted during its import."""
     return ConflictError("another program keeps changing it; stop that program")
 
 
@@ -40,16 +44,16 @@ async def apply(store: Store, change: Change) -> int:
     """Commit a change, and return its revision. Raises ConflictError if it is refused."""
     done = await send(store, change, None)
     if not done.succeeded:
-        raise disturbed()
+        raise concurrent_change_error()
     return done.revision
 
 
 def operation_batches(operations: Iterable[Put | Delete], list_rows: int = 0) -> list[Change]:
     """Split operations into changes that each leave room in a transaction for a record and its lists.
 
-    `list_rows`: how many rows of lists may change with it, if they can be many. etcd allows 126 operations.
+    `list_rows`: how many rows of lists may change with it, if they can be many.
     """
-    count_max = max(1, min(80, 110 - list_rows))
+    count_max = max(1, min(_BATCH_OPERATIONS_MAX, _WITH_LIST_ROWS_MAX - list_rows))
     found = batches_with_last(
         operations, count_max, BATCH_BYTES, lambda each: len(each.value) if isinstance(each, Put) else 0
     )
@@ -57,11 +61,11 @@ def operation_batches(operations: Iterable[Put | Delete], list_rows: int = 0) ->
 
 
 class Stamped:
-    """Stages a thing that has all its rows under one prefix, with a stamp; see `models.base.ttl`.
+    """Stages an object that has all its rows under one prefix, with a stamp; see `models.base.ttl`.
 
     Args:
-        store: the store through which the thing is written.
-        prefix: the prefix of the thing's keys. No key may have it yet.
+        store: the store through which the object is written.
+        prefix: the prefix of the object's keys. No key may have it yet.
         name: its full name.
     """
 
@@ -73,23 +77,23 @@ class Stamped:
         self._untouched = where(start, range_end=end).missing()
         """The compare that detects other writers: at first an empty prefix, then an unchanged stamp."""
         self.store: Store = MiddlewareStore(store, self._commit)
-        """Write the thing through this, one transaction at a time."""
+        """Write the object through this, one transaction at a time."""
 
     async def _commit(self, change: Change, _otherwise: Sequence[Any], timeout: Timeout) -> Committed:
         stamp = Put(self._key, msgspec.msgpack.encode(Stamp(self._name, LONG_AGO_MS, 0)))
         done = await send(self._inner, change + Change((self._untouched,), (stamp,)), timeout)
         if not done.succeeded:
-            raise disturbed()
+            raise concurrent_change_error()
         self._untouched = where(self._key).mod_revision == done.revision
         return done
 
     async def begin(self, index: Indexed, *puts: Put) -> None:
-        """Store the first rows, and list the thing, so that `upkeep` finds it after an interruption."""
+        """Store the first rows, and list the object, so that `upkeep` finds it after an interruption."""
         await apply(self.store, Change((), puts))
         await index.update_entry(None)
 
     async def finish(self, index: Indexed, line: Any) -> None:
-        """Make the thing visible, with the `keep` and `expires_at` from its `line` in the export."""
+        """Make the object visible, with the `keep` and `expires_at` from its `line` in the export."""
         keep_ms, until_ms = deadline_of(line)
         stamp = msgspec.msgpack.encode(Stamp(self._name, keep_ms, until_ms - keep_ms))
         last = Put(self._key, stamp) if keep_ms else Delete(self._key)
@@ -98,16 +102,16 @@ class Stamped:
 
 
 def stamp_fields(stamp: Stamp | None, store: Store) -> dict[str, Any]:
-    """Return `keep` and `expires_at` of a thing that has not expired."""
+    """Return `keep` and `expires_at` of an object that has not expired."""
     if stamp is None or not stamp.keep_ms:
         return {}
-    # A due stamp means that the thing is in use, or has rows that are newer than the stamp.
+    # A due stamp means that the object is in use, or has rows that are newer than the stamp.
     since_ms = records.later_ms(store) if stamp.is_due_in(store) else stamp.written_ms
     return keep_fields(stamp.keep_ms, since_ms + stamp.keep_ms)
 
 
 async def sealed_for(store: Store, owner: str | None) -> str | None:
-    """Return the owner whose key encrypts a thing's rows; None: it has none, or writes are not encrypted."""
+    """Return the owner whose key encrypts an object; None: it has none, or writes are not encrypted."""
     encryption = store.encryption
     if owner is None or encryption is None or await encryption.phase(None) == "announced":
         return None

@@ -1,8 +1,8 @@
 """Runs `raftstate export` and `raftstate import`.
 
-A *thing* is one object of a model, such as a job or a conversation; `lines` has the file format. An import
-checks the whole file first, and then writes things concurrently. Only things with the same `ThingLine.lane`
-are written in the order of the file.
+`lines` has the file format. An import
+checks the whole file first, and then writes objects concurrently. Only objects with the same
+`ObjectLine.lane` are written in the order of the file.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from typing_extensions import override
 from raftstate.admin.expiring_keys import NewLeases, RunningLeases
 from raftstate.admin.export.checks import require_size
 from raftstate.admin.export.damage import WithoutDamage, refuse_writes
-from raftstate.admin.export.file import ExportedThing, bad_line, entries_of
-from raftstate.admin.export.keys import KeyLine, LeasedKey, RowThing
-from raftstate.admin.export.lines import FORMAT, End, Line, Start, ThingLine, Wanted
+from raftstate.admin.export.file import ExportedObject, bad_line, entries_of
+from raftstate.admin.export.keys import KeyLine, LeasedKey, RowObject
+from raftstate.admin.export.lines import FORMAT, End, Line, ObjectLine, Start, Wanted
 from raftstate.admin.export.sharing import SharingStore
 from raftstate.admin.export.staging import BATCH_BYTES
 from raftstate.admin.export.times import at_ms, ms_of
@@ -55,10 +55,10 @@ from raftstate.protocol.operations import Put
 from raftstate.protocol.types import RangeResult
 
 Outcome = Literal["imported", "replaced", "present", "expired"]
-Batches = list[list[ExportedThing]]
+Batches = list[list[ExportedObject]]
 
 _AT_ONCE = 2 * ITEMS_MAX
-"""The most things in a batch. They share requests to the store."""
+"""The most objects in a batch. They share requests to the store."""
 _AT_ONCE_BYTES = 2 << 20
 """The most bytes in the lines of a batch."""
 _KEPT_BYTES = 8 << 20
@@ -97,11 +97,11 @@ class _Snapshot(MiddlewareStore):
 
 
 async def export(
-    store: AsyncClient, kinds: Sequence[type[ThingLine]], wanted: Wanted, skipped: list[str] | None = None
+    store: AsyncClient, kinds: Sequence[type[ObjectLine]], wanted: Wanted, skipped: list[str] | None = None
 ) -> AsyncIterator[Line]:
     """Yield all lines of an export, as of one moment.
 
-    `skipped`: gets the names of the damaged things, which are left out. None: damage raises DataLossError.
+    `skipped`: gets the names of the damaged objects, which are left out. None: damage raises DataLossError.
     """
     if wanted.owner is not None:
         owner_component(wanted.owner, "export")
@@ -127,23 +127,23 @@ class Import(NamedTuple):
     """The import of a file.
 
     Attributes:
-        store: where the things go.
+        store: where the objects go.
         path: the file. A large one is read twice.
-        kinds: the types of things.
-        replaces: whether things that exist are replaced. Otherwise they stay as they are.
-        renews: whether things that have expired since the export get their `keep` again.
+        kinds: the types of objects.
+        replaces: whether objects that exist are replaced. Otherwise they stay as they are.
+        renews: whether objects that have expired since the export get their `keep` again.
     """
 
     store: Store
     path: Path
-    kinds: Sequence[type[ThingLine]]
+    kinds: Sequence[type[ObjectLine]]
     replaces: bool
     renews: bool
 
-    async def check(self, progress: Callable[[ExportedThing], None]) -> Batches | None:
+    async def check(self, progress: Callable[[ExportedObject], None]) -> Batches | None:
         """Check the whole file, and write nothing. Raises InvalidArgumentError for the first bad line.
 
-        Return the things for `write`; None: they are too large to keep.
+        Return the objects for `write`; None: they are too large to keep.
         """
         await compare_clocks(self.store, None)
         await refuse_missing_keys(self.store, None)
@@ -153,16 +153,16 @@ class Import(NamedTuple):
         with closing(self._batches()) as found:
             for batch in found:
                 for entry in batch:
-                    thing = entry.thing
-                    name = repr((thing.kind(), thing.identity)).encode()
+                    obj = entry.obj
+                    name = repr((obj.kind(), obj.identity)).encode()
                     first = seen.setdefault(hashlib.blake2b(name, digest_size=16).digest(), entry.number)
                     if first != entry.number:
-                        raise bad_line(entry.number, f"{thing.label} is in line {first}, too; remove one")
+                        raise bad_line(entry.number, f"{obj.label} is in line {first}, too; remove one")
                     with _errors_with_line(entry):
-                        require_size(len(name) + len(thing.owner_name or ""), ENTRY_BYTES_MAX, "its name")
-                        if thing.owner_name is not None:
-                            owner_component(thing.owner_name, thing.kind())
-                        thing.check(entry, self.store)
+                        require_size(len(name) + len(obj.owner_name or ""), ENTRY_BYTES_MAX, "its name")
+                        if obj.owner_name is not None:
+                            owner_component(obj.owner_name, obj.kind())
+                        obj.check(entry, self.store)
                     progress(entry)
                 if self.replaces:
                     await _gather_all([self._find(entry) for entry in batch])
@@ -173,21 +173,21 @@ class Import(NamedTuple):
         return kept
 
     async def write(
-        self, report: Callable[[ExportedThing, Outcome], None], kept: Batches | None = None
+        self, report: Callable[[ExportedObject, Outcome], None], kept: Batches | None = None
     ) -> None:
-        """Store the things of a file that was checked, and report each."""
+        """Store the objects of a file that was checked, and report each."""
         sharing = self._replace(store=SharingStore(self.store))
         leases = NewLeases(self.store)
 
-        async def write_lane(entries: list[ExportedThing]) -> None:
+        async def write_lane(entries: list[ExportedObject]) -> None:
             for entry in entries:
-                if _has_ttl(entry.thing):
+                if _has_ttl(entry.obj):
                     report(entry, await self._write_expiring(entry, leases))
                 else:
-                    report(entry, await sharing.write_thing(entry))
+                    report(entry, await sharing.write_object(entry))
 
-        async def write_rows(rows: list[tuple[ExportedThing, RowThing]]) -> None:
-            if await self._create([thing for _, thing in rows]):
+        async def write_rows(rows: list[tuple[ExportedObject, RowObject]]) -> None:
+            if await self._create([obj for _, obj in rows]):
                 for entry, _ in rows:
                     report(entry, "imported")
             else:
@@ -195,31 +195,31 @@ class Import(NamedTuple):
 
         with closing(self._batches()) as found:
             for batch in found if kept is None else kept:
-                lanes: dict[object, list[ExportedThing]] = {}
-                rows: list[tuple[ExportedThing, RowThing]] = []
+                lanes: dict[object, list[ExportedObject]] = {}
+                rows: list[tuple[ExportedObject, RowObject]] = []
                 for entry in batch:
-                    thing = entry.thing
-                    if isinstance(thing, RowThing) and not (_has_ttl(thing) or thing.is_expired(self.store)):
-                        rows.append((entry, thing))
+                    obj = entry.obj
+                    if isinstance(obj, RowObject) and not (_has_ttl(obj) or obj.is_expired(self.store)):
+                        rows.append((entry, obj))
                     else:
-                        lanes.setdefault(thing.lane, []).append(entry)
+                        lanes.setdefault(obj.lane, []).append(entry)
                 groups = batches(rows, ITEMS_MAX, BATCH_BYTES, lambda row: row[0].size_bytes)
                 await _gather_all([write_rows(group) for group in groups])
                 await _gather_all([write_lane(each) for each in lanes.values()])
         await force_checks(self.store)
 
-    async def _create(self, things: list[RowThing]) -> bool:
+    async def _create(self, objects: list[RowObject]) -> bool:
         """Store rows in one transaction if none of them exists. False: each must be written alone."""
         try:
-            puts = [await thing.put(self.store) for thing in things]
+            puts = [await obj.put(self.store) for obj in objects]
             change = Change(tuple(where(put.key).missing() for put in puts), tuple(puts))
             return (await send(self.store, change, None)).succeeded
         except (InvalidArgumentError, PermissionDeniedError):
             return False  # if one row is the cause, its own write names its line
 
-    def _batches(self) -> Generator[list[ExportedThing]]:
+    def _batches(self) -> Generator[list[ExportedObject]]:
         with closing(entries_of(self.path, self.kinds, self.store, renews=self.renews)) as entries:
-            batch: list[ExportedThing] = []
+            batch: list[ExportedObject] = []
             size_bytes = 0
             try:
                 for entry in entries:
@@ -235,22 +235,22 @@ class Import(NamedTuple):
                 for entry in batch:
                     entry.close()
 
-    async def _find(self, entry: ExportedThing) -> bool:
-        """Return whether the store has the thing. One person's export must not replace another's things."""
-        thing = entry.thing
+    async def _find(self, entry: ExportedObject) -> bool:
+        """Return whether the store has the object. One person's export must not replace another's objects."""
+        obj = entry.obj
         with _errors_with_line(entry):
-            found = await thing.find(self.store)
-            if self.replaces and found is not None and found.owner not in (None, thing.owner_name):
+            found = await obj.find(self.store)
+            if self.replaces and found is not None and found.owner not in (None, obj.owner_name):
                 raise InvalidArgumentError(
                     f"in the store, it belongs to {found.owner!r:.80}. To give it to another owner, or to"
                     " nobody, delete it first"
                 )
         return found is not None
 
-    async def _write_expiring(self, entry: ExportedThing, leases: NewLeases) -> Outcome:
+    async def _write_expiring(self, entry: ExportedObject, leases: NewLeases) -> Outcome:
         """Write a key with a lease that ends at its `expires_at`."""
-        assert isinstance(entry.thing, KeyLine)
-        end_ms = ms_of(entry.thing.expires_at)
+        assert isinstance(entry.obj, KeyLine)
+        end_ms = ms_of(entry.obj.expires_at)
 
         async def with_lease(change: Change, otherwise: Sequence[Any], timeout: Timeout) -> Committed:
             lease = await leases.ending_at(end_ms)
@@ -259,26 +259,26 @@ class Import(NamedTuple):
 
         leasing = self._replace(store=MiddlewareStore(self.store, with_lease))
         try:
-            return await leasing.write_thing(entry)
+            return await leasing.write_object(entry)
         except LeaseNotFoundError:
             return "expired"
 
-    async def write_thing(self, entry: ExportedThing) -> Outcome:
-        """Store one thing, and return its outcome."""
-        thing = entry.thing
+    async def write_object(self, entry: ExportedObject) -> Outcome:
+        """Store one object, and return its outcome."""
+        obj = entry.obj
         attempts = 0
         is_replacement = False
-        if thing.is_expired(self.store):
+        if obj.is_expired(self.store):
             return "expired"
         while True:
-            exists = (self.replaces or not thing.MERGES) and await self._find(entry)
+            exists = (self.replaces or not obj.MERGES) and await self._find(entry)
             if exists and not self.replaces:
                 return "present"
             replaces = exists and self.replaces
             is_replacement |= replaces
             with _errors_with_line(entry):
                 try:
-                    is_written = await thing.write(entry, self.store, replaces=replaces)
+                    is_written = await obj.write(entry, self.store, replaces=replaces)
                 except ConflictError:
                     attempts += 1
                     if attempts == _ATTEMPTS:
@@ -290,23 +290,23 @@ class Import(NamedTuple):
             return "imported" if is_written else "present"
 
 
-def _has_ttl(thing: ThingLine) -> bool:
-    return isinstance(thing, KeyLine) and thing.expires_at is not None
+def _has_ttl(obj: ObjectLine) -> bool:
+    return isinstance(obj, KeyLine) and obj.expires_at is not None
 
 
 async def _gather_all(work: Sequence[Awaitable[object]]) -> None:
-    """Await everything, and then raise the first error. So one thing's fault interrupts no other."""
+    """Await everything, and then raise the first error. So one object's fault interrupts no other."""
     for result in await asyncio.gather(*work, return_exceptions=True):
         if isinstance(result, BaseException):
             raise result
 
 
 @contextmanager
-def _errors_with_line(entry: ExportedThing) -> Iterator[None]:
-    """Put the line and the thing before the message of an error."""
+def _errors_with_line(entry: ExportedObject) -> Iterator[None]:
+    """Put the line and the object before the message of an error."""
     try:
         yield
     except RaftstateError as error:
-        error.message = f"line {entry.current}: {entry.thing.label}: {error.message}"
+        error.message = f"line {entry.current}: {entry.obj.label}: {error.message}"
         error.args = (error.message,)
         raise

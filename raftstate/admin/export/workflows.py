@@ -15,7 +15,7 @@ import msgspec
 from typing_extensions import override
 
 from raftstate.admin.export.checks import require_new, require_size
-from raftstate.admin.export.lines import Count, Found, Line, Name, Part, ThingLine, Wanted, named
+from raftstate.admin.export.lines import Count, Found, Line, Name, ObjectLine, Part, Wanted, named
 from raftstate.admin.export.staging import BATCH_BYTES, Stamped, apply, sealed_for, stamp_fields
 from raftstate.admin.export.times import Moment, Seconds
 from raftstate.admin.export.values import NULL, Data, data_of, same_fields
@@ -137,7 +137,7 @@ class RunLine(Part, frozen=True, kw_only=True, tag="run"):
 WorkflowPart = CheckpointLine | StepLine | ErrorLine | AttemptLine | EventLine | RunLine
 
 
-class WorkflowLine(ThingLine, frozen=True, kw_only=True, tag="workflow"):
+class WorkflowLine(ObjectLine, frozen=True, kw_only=True, tag="workflow"):
     """A workflow. `life`: enters its idempotency keys, if its name was used before."""
 
     PARTS = CheckpointLine, StepLine, ErrorLine, AttemptLine, EventLine, RunLine
@@ -235,7 +235,7 @@ class WorkflowLine(ThingLine, frozen=True, kw_only=True, tag="workflow"):
         return True
 
 
-class DeletedWorkflowLine(ThingLine, frozen=True, kw_only=True, tag="deleted workflow"):
+class DeletedWorkflowLine(ObjectLine, frozen=True, kw_only=True, tag="deleted workflow"):
     """What a deleted workflow has left: the `life` of the next workflow with its name."""
 
     MERGES = True
@@ -251,7 +251,7 @@ class DeletedWorkflowLine(ThingLine, frozen=True, kw_only=True, tag="deleted wor
             key = lives.next_key(prefix_of(wanted.name))
             span = key, key + b"\x00"
         else:
-            span = prefix_range((lives.PLACE,))
+            span = prefix_range((lives.PREFIX,))
         async for row in scan(store, *span):
             life = lives.life_in(row)
             is_wanted = wanted.owner in (None, life.owner)

@@ -24,10 +24,10 @@ from raftstate.errors import FailedPreconditionError
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.store import Committed, Timeout, load_keys
-from raftstate.models.things import held_jobs
-from raftstate.models.things.jobs import Jobs
-from raftstate.models.things.model import ThingId
-from raftstate.models.things.things import Things
+from raftstate.models.objects import held_jobs
+from raftstate.models.objects.jobs import Jobs
+from raftstate.models.objects.model import ObjectId
+from raftstate.models.objects.registry import Objects
 from raftstate.protocol import wrapped_keys
 from raftstate.protocol.limits import prefix_interval
 from raftstate.protocol.operations import Put
@@ -49,15 +49,15 @@ def amendments_of(catalog: Catalog, selection: Selection) -> Amendments:
         return Amendments()
     with TemporaryDirectory(prefix="raftstate-restore-") as folder:
         url = f"sqlite:///{folder}/scratch.db"
-        things = Things(connect_async(url, keys=False))  # it is never opened
-        with closing(SavedRows(things, b"")) as saved:
+        objects = Objects(connect_async(url, keys=False))  # it is never opened
+        with closing(SavedRows(objects, b"")) as saved:
             for part in read_parts(catalog, selection):
                 for record in part.records:
                     if record.key.startswith((JOBS, SESSIONS, wrapped_keys.PREFIX)):
                         saved.apply(record)
             for record in () if selection.keys is None else selection.keys.records:
                 saved.apply(record)
-            endings = Endings(saved, things, selection.revision)
+            endings = Endings(saved, objects, selection.revision)
             endings.read_backup(catalog)
             changes = _Changes(saved, selection.revision + 1)
             for session in endings.sessions:
@@ -88,7 +88,7 @@ class _Changes:
         self.records.append(record)
 
 
-async def _stop_jobs(url: str, saved: SavedRows, finished: dict[ThingId, str], changes: _Changes) -> int:
+async def _stop_jobs(url: str, saved: SavedRows, finished: dict[ObjectId, str], changes: _Changes) -> int:
     """Make jobs dead, with their parents. Return how many."""
     key_rows = [
         (row.key, row.value) for row in saved.page(*prefix_interval(wrapped_keys.PREFIX), -1, keys_only=False)
@@ -106,10 +106,10 @@ async def _stop_jobs(url: str, saved: SavedRows, finished: dict[ThingId, str], c
             await load_keys(scratch, None)
             jobs = Jobs(_writable(saved, scratch, raw, changes))
             count = 0
-            for thing, why in (await with_parents(jobs, finished)).items():
-                job = await jobs.record(thing.path)
+            for obj, why in (await with_parents(jobs, finished)).items():
+                job = await jobs.record(obj.path)
                 if job is not None and job.is_under_way:
-                    await held_jobs.hold(jobs.records(thing.path), job, why, by=STOPPED_BY)
+                    await held_jobs.hold(jobs.records(obj.path), job, why, by=STOPPED_BY)
                     count += 1
             return count
 

@@ -1,6 +1,6 @@
 """The program that recovers a folder for a node that starts; `server.app.auto_recover` runs it.
 
-Its arguments are the folder, "recover" or "finish", the place of the backups, and the name of the starting
+Its arguments are the folder, "recover" or "finish", the location of the backups, and the name of the starting
 program's master key. The last two may be empty. It asks that program for the keys, through its pipes. So they
 appear in no environment, and any function can be their source.
 """
@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.admin.offline.find import find
 from raftstate.admin.offline.recover import recover
 from raftstate.admin.offline.salvage import report
@@ -31,7 +31,7 @@ def _run(folder: str, task: str, backup: str, key_name: str) -> None:
     if task == "finish" and settings is not None:
         list(report.finish(data, settings.cluster.cluster_id, settings.member, keys))
     else:
-        recover(Path(folder), Catalog(open_place(backup)) if backup else None, keys)
+        recover(Path(folder), Catalog(open_location(backup)) if backup else None, keys)
 
 
 if __name__ == "__main__":

@@ -130,7 +130,7 @@ def _read(copy: Path, path: Path) -> Found:
         names = [f"{path}{suffix}" for suffix in ("", *_SIDE_FILES)]
         raise DataLossError(
             f"{error.message}. If this is your store's file, restore a backup into a new file:"
-            ' `raftstate restore PLACE --into sqlite:///NEW.db --prefix ""`. Or, to start empty, delete'
+            ' `raftstate restore LOCATION --into sqlite:///NEW.db --prefix ""`. Or, to start empty, delete'
             f" {', '.join(name for name in names if Path(name).exists())}"
         ) from error
 

@@ -17,10 +17,12 @@ F = TypeVar("F", bound=Callable[..., None])
 class Group(click.Group):
     """Its subcommands are functions or groups, or the places of such: `module:name` below raftstate.cli."""
 
-    def __init__(self, name: str, help: str, places: dict[str, str] | None = None, **settings: Any) -> None:
+    def __init__(
+        self, name: str, help: str, import_paths: dict[str, str] | None = None, **settings: Any
+    ) -> None:
         super().__init__(name, help=help, **settings)
         # Click suggests these names for a mistyped one.
-        self.commands: dict[str, Any] = dict(places or {})
+        self.commands: dict[str, Any] = dict(import_paths or {})
 
     def add(self, name: str | None = None) -> Callable[[F], F]:
         """Return a decorator that makes a function a subcommand. `name`: None: the function's."""

@@ -73,11 +73,11 @@ class ClusterOptions:
 
     def client(self) -> Client:
         """Return a client of the cluster, to be used in `with`."""
-        place = engine_of(endpoints_of(self.url)) in (EMBEDDED, SQLITE) and missing_store(self.url)
+        location = engine_of(endpoints_of(self.url)) in (EMBEDDED, SQLITE) and missing_store(self.url)
         client = connect(self.url, timeout=self.timeout)
-        if place:
+        if location:
             # Say it on stderr: otherwise a mistyped directory looks like a store without the requested key.
-            click.echo(f"{place} was empty, so a new store begins there", err=True)
+            click.echo(f"{location} was empty, so a new store begins there", err=True)
         return client
 
     @contextmanager
@@ -89,8 +89,8 @@ class ClusterOptions:
         """
         if waits:
             self.wait_for_store()
-        elif place := missing_store(self.url):
-            click.echo(f"{place} has no store yet, so this shows an empty one", err=True)
+        elif location := missing_store(self.url):
+            click.echo(f"{location} has no store yet, so this shows an empty one", err=True)
             with self._empty_store() as client:
                 allow_making(client._async, False)
                 yield client
@@ -114,12 +114,12 @@ class ClusterOptions:
 
     def wait_for_store(self) -> bool:
         """Wait until a program has made the store. Return whether that was necessary."""
-        place = missing_store(self.url)
-        if place:
-            click.echo(f"{place} has no store yet; waiting for a program to make it", err=True)
+        location = missing_store(self.url)
+        if location:
+            click.echo(f"{location} has no store yet; waiting for a program to make it", err=True)
             while missing_store(self.url):
                 time.sleep(_POLL_S)
-        return bool(place)
+        return bool(location)
 
     @contextmanager
     def listing(self, *headings: str, right: Collection[str] = ()) -> Iterator[Callable[..., None]]:

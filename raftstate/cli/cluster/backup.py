@@ -17,14 +17,14 @@ from click.exceptions import Exit
 
 from raftstate._connect import connect_async
 from raftstate._util.shell import quoted
-from raftstate.admin.backup.catalog import PLACE_LOST, Catalog
+from raftstate.admin.backup.catalog import LOCATION_LOST, Catalog
 from raftstate.admin.backup.chain_writer import Progress
 from raftstate.admin.backup.layout import Chain
 from raftstate.admin.backup.locations import Files, NoRoomError
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.admin.backup.reader import select, time_text, verify
 from raftstate.admin.backup.status_notes import note_failure
-from raftstate.admin.backup.writer import STORE_S, Backup, PlaceInUseError, begin_backup
+from raftstate.admin.backup.writer import STORE_S, Backup, LocationInUseError, begin_backup
 from raftstate.admin.looking import allow_making, require_store
 from raftstate.admin.units import size_text
 from raftstate.cli import EXIT_INTERRUPTED
@@ -67,7 +67,7 @@ MachineIdentityOption = Annotated[
 def backup(
     options: ClusterOptions,
     to: Annotated[str, Argument(metavar="TO|list|verify")],
-    place: Annotated[str | None, Argument(metavar="FROM")] = None,
+    location: Annotated[str | None, Argument(metavar="FROM")] = None,
     every: Annotated[str | None, Option(metavar="TIME", show_default="once")] = None,
     follow: bool = False,
     keep: Annotated[int | None, Option(min=1, show_default="all")] = None,
@@ -126,7 +126,7 @@ def backup(
     Args:
         to: Where to store the backup: a folder, s3://BUCKET/PATH, gs://... or az://... Or `list` or `verify`,
             followed by FROM.
-        place: For `list` and `verify`: where the backup is.
+        location: For `list` and `verify`: where the backup is.
         every: Keep running, with a backup every 30m, 1h, 1d, ...
         follow: Keep running, and store each change within seconds of its commit.
         keep: Keep at least this many of the newest backups, and remove what they don't need.
@@ -136,10 +136,10 @@ def backup(
         with_users: Whether to save the users, their roles and the hashes of their tokens. Without them, a
             restored cluster is open, as a copy for tests may be. A location that has users keeps them.
     """
-    if place is None:
+    if location is None:
         if to in ("list", "verify"):
             raise InvalidArgumentError(
-                f"`backup {to}` needs the place of the backup; to back up into a folder named {to!r}, give"
+                f"`backup {to}` needs the location of the backup; to back up into a folder named {to!r}, give"
                 f" ./{to}"
             )
         every_s = EVERY_S_DEFAULT if follow else None
@@ -152,7 +152,7 @@ def backup(
         _yield_to_nodes(options.url)
         # One event loop for both: gRPC prints a traceback if it meets a call of a loop that is closed.
         with runner_for(options.url) as runner, _recording_failure(to, options, runner):
-            files = open_place(to, machine_identity=machine_identity)
+            files = open_location(to, machine_identity=machine_identity)
             _run_backups(
                 files,
                 options,
@@ -167,13 +167,13 @@ def backup(
         return
     if to not in ("list", "verify"):
         raise InvalidArgumentError(
-            f"give one place, or `list` or `verify` and a place, not {to!r} and {place!r}"
+            f"give one location, or `list` or `verify` and a location, not {to!r} and {location!r}"
         )
     if every or follow or keep or full or full_every or not with_users:
         raise InvalidArgumentError(
             f"`backup {to}` does not take --every, --follow, --keep, --full, --full-every or --open"
         )
-    catalog = Catalog(open_place(place, machine_identity=machine_identity))
+    catalog = Catalog(open_location(location, machine_identity=machine_identity))
     if to == "list":
         _list(catalog, json=options.json)
     else:
@@ -206,7 +206,7 @@ def _recording_failure(to: str, options: ClusterOptions, runner: asyncio.Runner)
     """If the backup in this context fails, note that in the cluster. Its nodes export it for an alert."""
     try:
         yield
-    except (Exit, PlaceInUseError):  # interrupted, or left to the backup that is running
+    except (Exit, LocationInUseError):  # interrupted, or left to the backup that is running
         raise
     except Exception as error:
         with suppress(RaftstateError):  # if the cluster can't be told, the first error still matters more
@@ -365,7 +365,7 @@ def _verify(catalog: Catalog, *, json: bool) -> None:
             click.echo(f"DAMAGE   {problem}")
         if not problems:
             click.echo("no damage found")
-        elif not any(PLACE_LOST in problem for problem in problems):
+        elif not any(LOCATION_LOST in problem for problem in problems):
             click.echo(_remedy(catalog, chains, damaged))
     if problems:
         raise Exit(1)

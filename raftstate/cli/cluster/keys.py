@@ -172,7 +172,7 @@ def rotate(
     options.report(
         {"master": to, "keys": count},
         f"master key {to!r} now wraps {counted(count, 'key')}. Keep the old one until"
-        " the backup has run in each place, and for as long as you keep other copies of a backup",
+        " the backup has run in each location, and for as long as you keep other copies of a backup",
     )
 
 
@@ -241,7 +241,7 @@ def forget(
         owner: The owner's name.
         no_sweep: Leave the owner's rows to the next upkeep. Deleting them reads the whole store.
         wait: Wait until every member has removed the key from its files, also those that are down.
-        plain: On a store without encryption, delete the owner's things. History and backups keep them. The
+        plain: On a store without encryption, delete the owner's objects. History and backups keep them. The
             data of agent frameworks have no owner there, so they stay.
         copies_expire: Required on PostgreSQL, whose WAL, backups and free pages keep the key. It confirms
             that you will let those copies expire.
@@ -250,14 +250,14 @@ def forget(
         try:
             Keyring.from_env()
         except ConfigError as error:
-            hint = "If the store is not encrypted, `--plain` deletes the owner's things"
+            hint = "If the store is not encrypted, `--plain` deletes the owner's objects"
             raise ConfigError(f"{error}. {hint}", field="keys") from None
     with options.client() as client:
         done = client.forget(owner, sweep=not no_sweep, plain=plain, copies_expire=copies_expire)
         fields = msgspec.to_builtins(done)
         keys = client._async.encryption
         if keys is None or client._run(keys.phase(None)) == "announced":
-            options.report(fields, f"deleted {done.rows:,} things; the history and backups still have them")
+            options.report(fields, f"deleted {done.rows:,} objects; the history and backups still have them")
             return
         if not done.index:
             options.report(fields, f"{owner!r} never had a key; `raftstate keys list` shows all owners")

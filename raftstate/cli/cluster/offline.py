@@ -81,7 +81,7 @@ def _show(report: Report, *, json: bool, **more: bool) -> None:
 def recover(
     folder: FolderArgument,
     accept_loss: bool = False,
-    backup: Annotated[str | None, Option(metavar="PLACE")] = None,
+    backup: Annotated[str | None, Option(metavar="LOCATION")] = None,
     json: JsonOption = False,
 ) -> None:
     """Salvage a damaged folder or SQLite file, or continue with one node after losing the majority.
@@ -112,11 +112,11 @@ def recover(
     """
     require_node_platform("`recover`", ON_ITS_MACHINE)
     from raftstate.admin.backup.catalog import Catalog
-    from raftstate.admin.backup.opening import open_place
+    from raftstate.admin.backup.opening import open_location
     from raftstate.admin.offline.recover import look
     from raftstate.admin.offline.recover import recover as recover_node
 
-    catalog = None if backup is None else Catalog(open_place(backup))
+    catalog = None if backup is None else Catalog(open_location(backup))
     if os.path.isfile(folder):
         _recover_file(folder, catalog, accept_loss=accept_loss, json=json)
         raise Exit(0 if accept_loss else 1)
@@ -148,7 +148,7 @@ def recover(
             if found.salvage is None:
                 click.echo(f"Next: start its service, or `{start}`. Then add nodes (`raftstate member add`).")
             else:
-                click.echo(f"Next: start your programs, or `{start}`. Back it up into a new place.")
+                click.echo(f"Next: start your programs, or `{start}`. Back it up into a new location.")
         else:
             when = "If no other node can be brought back" if found.has_peers else "To go ahead"
             click.echo(f"Nothing was changed. {when}, add --accept-loss.")
@@ -177,9 +177,11 @@ def _recover_file(file: Path, backup: Catalog | None, *, accept_loss: bool, json
     if warnings:
         click.echo("Next: restore the backup instead, as shown above. It has commits that this file lacks.")
     elif accept_loss:
-        click.echo("Next: start your programs. Back the store up into a new place.")
+        click.echo("Next: start your programs. Back the store up into a new location.")
     elif backup is None:
-        click.echo("If you have a backup, also add --backup PLACE: it may have the lost values, or be newer.")
+        click.echo(
+            "If you have a backup, also add --backup LOCATION: it may have the lost values, or be newer."
+        )
 
 
 def _show_losses(losses: Sequence[str], is_recovered: bool) -> None:

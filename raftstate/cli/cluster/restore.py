@@ -23,7 +23,7 @@ from raftstate._util.shell import quoted
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.into.restore_into import EVERYTHING, Choice, copy_into, restore_into
 from raftstate.admin.backup.into.row_writer import RestoredKeys
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.admin.backup.reader import Selection, select, time_text
 from raftstate.admin.backup.users import NOBODY
 from raftstate.admin.looking import missing_store
@@ -94,7 +94,7 @@ def restore(
 
     In a new cluster, keys keep their revisions, versions and leases. The next revisions and lock tokens are
     far above all earlier ones, so that none is given out twice. In a running cluster, the copied keys are new
-    writes. A job, a conversation or another thing comes back whole, and one that exists stays as it is.
+    writes. A job, a conversation or another object comes back whole, and one that exists stays as it is.
 
     With --into and --prefix "", a store that has never had a key also goes on far above the source's
     revisions. If the store can't do that, the command fails before it writes anything.
@@ -120,11 +120,11 @@ def restore(
     leftovers of deletes. It prints their counts. The data pass through a file in TMPDIR.
     Pydantic AI's conversations are copied key by key. A restored job goes behind the others of its group.
 
-    If --into can't restore some things, it names them and exits with 1. Examples are a thing that is
+    If --into can't restore some objects, it names them and exits with 1. Examples are an object that is
     incomplete in the backup, a conversation that was forked at a later message, and a job whose group has
     another owner now. It restores nothing if the store lacks the encryption keys.
 
-    For an encrypted store, --only and --owner need the master keys. Without them, --prefix leaves out things
+    For an encrypted store, --only and --owner need the master keys. Without them, --prefix leaves out objects
     that it can't restore safely into a store that has changed. Encryption keys are copied only with --prefix
     "", and only if the store has no others. The store is then encrypted. If it ends up with plaintext values,
     run `raftstate keys init --move`.
@@ -139,11 +139,11 @@ def restore(
             several, each gets a folder in DIR: the first one has the data, and the others join it.
         into: Copy keys into the running store at this URL, instead of making a new cluster.
         prefix: With --into: copy the keys with this prefix; "" matches every key.
-        only: With --into: copy this thing, such as conversation:trip or job:QUEUE:ID. The other kinds are
+        only: With --into: copy this object, such as conversation:trip or job:QUEUE:ID. The other kinds are
             agent, file, memory, thread and workflow. Repeat this for several. A job comes with its children.
             Put a backslash before a colon in QUEUE.
         owner: With --into: copy what belongs to this owner.
-        overwrite: With --into: also replace things and keys that exist there.
+        overwrite: With --into: also replace objects and keys that exist there.
         keep_revisions_low: With --into: don't raise the store's revision. Lock tokens then start lower.
         without_keys: Leave out the key file, if both copies are lost. Encrypted values then stay unreadable.
         if_new: For containers, before each `serve --data DIR`, with the node's environment. Only the first
@@ -212,7 +212,7 @@ def _open_backup(
     source: str, revision: int | None, time_ms: int | None, with_keys: bool, machine_identity: bool
 ) -> Iterator[tuple[Catalog, Selection]]:
     """Select what to restore, and protect it from --keep until the block ends."""
-    catalog = Catalog(open_place(source, machine_identity=machine_identity))
+    catalog = Catalog(open_location(source, machine_identity=machine_identity))
     catalog.cluster_id()  # raises if there is no backup, before `reading` writes there
     with interrupted_once(), catalog.reading() as is_protected:
         if not is_protected:
@@ -343,7 +343,7 @@ def _print_counts(done: RestoredKeys, revision: int) -> None:
     click.echo(f"wrote {counted(done.written, 'key')} as of revision {revision:,}")
     if done.things_written or done.things_present:
         click.echo(
-            f"jobs, conversations and other things: {done.things_written:,} came back,"
+            f"jobs, conversations and other objects: {done.things_written:,} came back,"
             f" {done.things_present:,} stayed as they are"
         )
     left_out = (

@@ -1,4 +1,4 @@
-"""export and import: the things of all models, as JSON Lines."""
+"""export and import: the objects of all models, as JSON Lines."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from raftstate.admin.export import transfer
 from raftstate.admin.export.agents import AgentLine
 from raftstate.admin.export.conversations import ConversationLine
 from raftstate.admin.export.depth import deep_stack
-from raftstate.admin.export.file import ExportedThing
+from raftstate.admin.export.file import ExportedObject
 from raftstate.admin.export.files import FileLine
 from raftstate.admin.export.jobs import JobLine, QueueLine
 from raftstate.admin.export.keys import KeyLine
 from raftstate.admin.export.left_out import left_out
-from raftstate.admin.export.lines import LeftOut, ThingLine, Wanted, text_of
+from raftstate.admin.export.lines import LeftOut, ObjectLine, Wanted, text_of
 from raftstate.admin.export.memories import MemoriesLine
 from raftstate.admin.export.sessions import SessionLine
 from raftstate.admin.export.workflows import DeletedWorkflowLine, WorkflowLine
@@ -60,7 +60,7 @@ from raftstate.integrations.langgraph.export import ThreadLine
 from raftstate.integrations.langgraph.export_items import ItemLine
 from raftstate.models.codec.nesting import LEVELS_MAX
 
-MODELS: dict[str, tuple[type[ThingLine], ...]] = {
+MODELS: dict[str, tuple[type[ObjectLine], ...]] = {
     "conversations": (ConversationLine,),
     "threads": (ThreadLine,),
     "items": (ItemLine,),
@@ -103,7 +103,7 @@ def export(
     have owners only in an encrypted store. With --json, `left_out` names what was not exported; the exit code
     stays 0.
 
-    Each thing has a line, and its parts follow. A conversation has `message` lines, an owner's memories
+    Each object has a line, and its parts follow. A conversation has `message` lines, an owner's memories
     `memory` and `learned`, an agent `transition`, and a file `content`. A workflow has `checkpoint`, `step`,
     `attempt`, `followed error`, `event` and `run`. A `deleted workflow` gives the next one of its name new
     idempotency keys. A thread has `thread value`, `thread transcript`, `thread checkpoint` and `thread task`.
@@ -120,19 +120,19 @@ def export(
 
     Args:
         file: Where to write; -: to stdout.
-        owner: Only this person's things.
+        owner: Only this person's objects.
         model: Only this model. Can be repeated.
-        name: With one --model: only the thing of this name. For jobs that is the queue, for memories the
+        name: With one --model: only the object of this name. For jobs that is the queue, for memories the
             owner, and for the items of LangGraph's store a namespace, such as users.ann.
         job: Only the job with this id.
         ended: Only jobs that are done, dead or cancelled.
         since: With --ended: only jobs that ended from then on. Give a time such as 2026-01-12T09:30 (UTC,
             unless it names a zone), or an age such as 90m or 7d.
         overwrite: Replace the file if it exists.
-        skip_damaged: Leave out damaged things, and name them on stderr, and with --json in `damaged`. This
-            first reads the whole store, so it needs the right to read all keys, and may name things that you
+        skip_damaged: Leave out damaged objects, and name them on stderr, and with --json in `damaged`. This
+            first reads the whole store, so it needs the right to read all keys, and may name objects that you
             have not asked for. The exit code stays 0. Without this option, the export stops at the first
-            damaged thing.
+            damaged object.
         chats: Whether to add the chats of OpenAI's agents, Claude's agent SDK and Pydantic AI. By default,
             an export of all models has them.
     """
@@ -144,7 +144,7 @@ def export(
     damaged: list[str] = []
 
     async def run(write: Callable[[bytes], object]) -> None:
-        place = "its first thing"
+        place = "its first object"
         try:
             await check_for_loss(client._async)
         except DataLossError:
@@ -157,12 +157,12 @@ def export(
                 if isinstance(line, LeftOut):
                     omitted.add(line.what)
                     continue
-                if isinstance(line, ThingLine):
+                if isinstance(line, ObjectLine):
                     counts[line.kind()] += 1
-                    place = f"{line.label}, or at the thing after it"
+                    place = f"{line.label}, or at the object after it"
                 write(f"{without_controls(text_of(line))}\n".encode())
-                progress(f"exported {counts.total():,} things")
-        except DataLossError:  # not every message names its thing
+                progress(f"exported {counts.total():,} objects")
+        except DataLossError:  # not every message names its object
             advice = (
                 "This damage can't be skipped" if skip_damaged else "--skip-damaged exports what is whole"
             )
@@ -171,7 +171,7 @@ def export(
         except RecursionError:
             raise FailedPreconditionError(
                 f"the export stopped at {place}: a value is nested too deeply for this Python; use 3.11 or"
-                " 3.14, or leave the thing out with --model or --name"
+                " 3.14, or leave the object out with --model or --name"
             ) from None
         if not (counts or damaged or omitted) and (name or job) is not None:
             raise NotFoundError(f"nothing was exported: there is no {job or name!r:.80}")
@@ -195,7 +195,7 @@ def export(
         click.echo(f"Damaged, and left out: {as_line(each)}", err=True)
 
 
-def _kinds_of(models: list[str], wanted: Wanted, chats: bool | None) -> list[type[ThingLine]]:
+def _kinds_of(models: list[str], wanted: Wanted, chats: bool | None) -> list[type[ObjectLine]]:
     if wanted.since is not None and not wanted.ended:
         raise InvalidArgumentError("--since needs --ended", field="since")
     if wanted.ended or wanted.job is not None:
@@ -268,36 +268,34 @@ def import_(
     The file may be UTF-8 or UTF-16, with a byte order mark and Windows' line ends. A line holds at most 8 MiB
     of data. For a checkpoint, step, memory, session or part of a thread, the limit is 64 MiB if the line
     begins with its "type". The import's memory grows with the longest line, the largest job and the number of
-    things. The check doesn't know an etcd's limit for a value.
+    objects. The check doesn't know an etcd's limit for a value.
 
-    Without --replace, an owner only gets the memories that they lack. --replace refuses a thing that belongs
-    to another owner, and a workflow that is claimed.
+    Without --replace, an owner only gets the memories that they lack. --replace refuses an object that
+    belongs to another owner, and a workflow that is claimed.
 
-    A thing counts as expired until its last line is stored, so `upkeep` deletes one that is only half
+    An object counts as expired until its last line is stored, so `upkeep` deletes one that is only half
     imported. An unfinished job in a group stays visible while it is replaced, and blocks its group until its
     import is complete.
 
     Args:
         file: The file; -: read stdin.
-        replace: Replace the things that exist. Without this, they stay as they are.
-        renew: Also import the things that have expired since the export, and restart their `keep` time.
+        replace: Replace the objects that exist. Without this, they stay as they are.
+        renew: Also import the objects that have expired since the export, and restart their `keep` time.
             Without this, they are left out. Expired sessions and keys are always left out.
         check: Only check the file.
-        log: Print one line of JSON for each thing, with its outcome: imported, replaced, present or expired.
+        log: Print one line of JSON for each object, with its outcome: imported, replaced, present or expired.
         max_levels: Accept values that are nested this deeply. Raise it only for the data of a program that
             raises Python's recursion limit, since no other can read them.
     """
     counts: dict[str, Counter[str]] = {}
     progress = ProgressPrinter()
 
-    def report(entry: ExportedThing, outcome: str) -> None:
-        thing = entry.thing
-        counts.setdefault(thing.kind(), Counter())[outcome] += 1
+    def report(entry: ExportedObject, outcome: str) -> None:
+        obj = entry.obj
+        counts.setdefault(obj.kind(), Counter())[outcome] += 1
         progress(f"{'checked' if outcome == 'checked' else 'imported'} up to line {entry.number:,}")
         if log and outcome != "checked":
-            print_json(
-                {"line": entry.number, "type": thing.kind(), "name": thing.identity, "outcome": outcome}
-            )
+            print_json({"line": entry.number, "type": obj.kind(), "name": obj.identity, "outcome": outcome})
 
     with (
         interrupted_once(),

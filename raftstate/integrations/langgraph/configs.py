@@ -20,7 +20,7 @@ _REPLAY = "__pregel_replay_state"
 """LangGraph's config key for a subgraph whose parent runs again from an earlier checkpoint."""
 
 
-def place_of(config: Config) -> Namespace:
+def namespace_in(config: Config) -> Namespace:
     """Return the thread and namespace. Raises InvalidArgumentError."""
     names = config.get("configurable") or {}
     if names.get("thread_id") is None:
@@ -64,7 +64,7 @@ def within_of(names: dict[str, Any]) -> Within:
     return [(namespace_of(names["thread_id"], namespace), each) for namespace, each in parents.items()]
 
 
-def config_of(place: Namespace, checkpoint_id: str) -> Config:
+def config_of(namespace: Namespace, checkpoint_id: str) -> Config:
     """Return the config that names a checkpoint."""
-    names = {"thread_id": place.thread, "checkpoint_ns": place.namespace, "checkpoint_id": checkpoint_id}
+    names = {"thread_id": namespace.thread, "checkpoint_ns": namespace.name, "checkpoint_id": checkpoint_id}
     return {"configurable": names}

@@ -19,8 +19,8 @@ from raftstate.integrations.langgraph.configs import (
     config_of,
     is_replay,
     is_run,
+    namespace_in,
     owner_of,
-    place_of,
     within_of,
     worker_of,
 )
@@ -51,15 +51,15 @@ from raftstate.integrations.langgraph.values import (
 def to_draft(
     serde: Any, config: Config, checkpoint: Any, metadata: Any, new_versions: Any
 ) -> tuple[Namespace, Draft]:
-    """Serialize the arguments of a saver's `put`. Return the checkpoint's place, and the checkpoint."""
-    place = place_of(config)
+    """Serialize the arguments of a saver's `put`. Return the checkpoint's namespace, and the checkpoint."""
+    namespace = namespace_in(config)
     names = config["configurable"]
     parent = names.get("checkpoint_id") or None
     worker = worker_of(names)
     heads: tuple[str | None, ...] = (parent,)
     if worker.newest != worker.first:
         heads += (worker.newest,)
-    # Tools that copy threads name the place of each checkpoint.
+    # Tools that copy threads name the namespace of each checkpoint.
     if not is_run(config) or (parent is None and is_replay(config)):
         heads = ()
     additions = additions_of(checkpoint["channel_values"], new_versions, serde)
@@ -79,7 +79,7 @@ def to_draft(
     run = metadata.get("run_id")
     run = None if run is None else str(run)
     is_queued = is_run(config) and metadata.get("source") in ("input", "loop", "fork")
-    return place, Draft(
+    return namespace, Draft(
         checkpoint["id"],
         parent,
         heads,
@@ -107,7 +107,7 @@ def check_same(serde: Any, draft: Draft, stored: CheckpointEntry | None) -> None
     pairs = [(new.checkpoint, old.checkpoint), (new.metadata, old.metadata), (values, old.values)]
     if any(a != b and unpack_tree(a, serde) != unpack_tree(b, serde) for a, b in pairs):
         raise ConflictError(
-            f"checkpoint {draft.id} of thread {stored.place.thread!r} is stored already, with another"
+            f"checkpoint {draft.id} of thread {stored.namespace.thread!r} is stored already, with another"
             " content or metadata; give the new one an id of its own"
         )
 
@@ -122,11 +122,11 @@ def to_written(
         Write(WRITES_IDX_MAP.get(channel, index), plain_name(channel), pack(value, serde))
         for index, (channel, value) in enumerate(writes)
     )
-    place = place_of(config)
+    namespace = namespace_in(config)
     names = config["configurable"]
     new = TaskWrites(task_path, packed)
     worker = worker_of(names) if is_run(config) else None
-    return Written(place, names["checkpoint_id"], within_of(names), task_id, new, worker, owner_of(names))
+    return Written(namespace, names["checkpoint_id"], within_of(names), task_id, new, worker, owner_of(names))
 
 
 def _is_encrypted(serde: Any) -> bool:
@@ -136,7 +136,7 @@ def _is_encrypted(serde: Any) -> bool:
 
 def to_tuple(serde: Any, entry: CheckpointEntry, *, begins: bool = False) -> Any:
     """Return a stored checkpoint as LangGraph's `CheckpointTuple`. `begins`: a run starts from the result."""
-    config = config_of(entry.place, entry.id)
+    config = config_of(entry.namespace, entry.id)
     content = entry.content
     frame, metadata, values = (
         unpack_tree(tree, serde) for tree in (content.checkpoint, content.metadata, content.values)
@@ -151,7 +151,7 @@ def to_tuple(serde: Any, entry: CheckpointEntry, *, begins: bool = False) -> Any
         config=config,
         checkpoint=frame,
         metadata=metadata,
-        parent_config=None if entry.parent is None else config_of(entry.place, entry.parent),
+        parent_config=None if entry.parent is None else config_of(entry.namespace, entry.parent),
         pending_writes=[
             (task, write.channel, unpack_tree(write.value, serde)) for task, _, write in entry.writes
         ],

@@ -167,7 +167,7 @@ def _stored_ids(saver: Any, thread: str) -> set[tuple[str, str]]:
     """Return namespace and id of each checkpoint of a thread."""
     if isinstance(saver, RaftSaver):  # both are in the keys
         rows = saver.client.scan(*span(namespace_of(thread, "").thread, CHECKPOINT), keys_only=True)
-        return {(place.namespace, checkpoint_id) for place, checkpoint_id in map(checkpoint_of, rows)}
+        return {(namespace.name, checkpoint_id) for namespace, checkpoint_id in map(checkpoint_of, rows)}
     found = map(_without_content, saver.list({"configurable": {"thread_id": thread}}))
     return {(each.namespace, each.id) for each in found}
 

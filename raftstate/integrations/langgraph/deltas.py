@@ -37,11 +37,11 @@ def has_deltas(parent: str | None, metadata: Mapping[str, Any], values: Mapping[
     )
 
 
-async def needed_ids(reader: Reader, place: Namespace, checkpoint_id: str, serde: Any) -> set[str]:
+async def needed_ids(reader: Reader, namespace: Namespace, checkpoint_id: str, serde: Any) -> set[str]:
     """Return the ids of a checkpoint and of the earlier ones that its delta channels are computed from."""
     found: set[str] = set()
     open_channels: set[str] | None = None
-    async for loaded in reader.ancestry(place, checkpoint_id):
+    async for loaded in reader.ancestry(namespace, checkpoint_id):
         content = content_of(loaded)
         if open_channels is None:
             counters = unpack_tree(content.metadata, serde).get("counters_since_delta_snapshot") or {}
@@ -55,7 +55,7 @@ async def needed_ids(reader: Reader, place: Namespace, checkpoint_id: str, serde
 
 
 async def history(
-    reader: Reader, place: Namespace, checkpoint_id: str, channels: Sequence[str], serde: Any
+    reader: Reader, namespace: Namespace, checkpoint_id: str, channels: Sequence[str], serde: Any
 ) -> dict[str, Any]:
     """Return the last whole value of each channel before a checkpoint, and the writes since, as LangGraph's
     `DeltaChannelHistory`.
@@ -65,7 +65,7 @@ async def history(
     open_channels = set(channels)
     wanted: dict[str, set[str]] = {}
     seeds: dict[str, Tree] = {}
-    async for loaded in reader.ancestry(place, checkpoint_id):
+    async for loaded in reader.ancestry(namespace, checkpoint_id):
         if loaded.id == checkpoint_id:
             continue  # its own writes belong to the next checkpoint
         wanted[loaded.id] = set(open_channels)
@@ -76,7 +76,7 @@ async def history(
             open_channels.remove(channel)
         if not open_channels:
             break
-    written = await reader.writes(place, wanted) if wanted else {}
+    written = await reader.writes(namespace, wanted) if wanted else {}
     found = [
         (task, write)
         for each in reversed(wanted)
@@ -84,9 +84,9 @@ async def history(
         if write.channel in wanted[each]
     ]
     try:
-        trees = await reader.fill_chunks(place, [*seeds.values(), *(write.value for _, write in found)])
+        trees = await reader.fill_chunks(namespace, [*seeds.values(), *(write.value for _, write in found)])
     except DataLossError:
-        if await reader.store.get(place.checkpoint_key(checkpoint_id)) is not None:
+        if await reader.store.get(namespace.checkpoint_key(checkpoint_id)) is not None:
             raise
         # It was removed just now.
         trees = []

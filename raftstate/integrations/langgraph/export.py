@@ -20,7 +20,7 @@ from msgspec.msgpack import Ext
 from typing_extensions import override
 
 from raftstate.admin.export.checks import require_new
-from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, ThingLine, Wanted, named
+from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, ObjectLine, Part, Wanted, named
 from raftstate.admin.export.staging import BATCH_BYTES, Stamped, apply, sealed_for, stamp_fields
 from raftstate.admin.export.times import Moment, Seconds
 from raftstate.admin.export.values import Data
@@ -107,7 +107,7 @@ class TaskLine(Part, frozen=True, kw_only=True, tag="thread task"):
 ThreadPart = ValueLine | TranscriptLine | CheckpointLine | TaskLine
 
 
-class ThreadLine(ThingLine, frozen=True, kw_only=True, tag="thread"):
+class ThreadLine(ObjectLine, frozen=True, kw_only=True, tag="thread"):
     """A thread. `newest`: the id of the newest checkpoint of each namespace. `runs`: hashes of run ids."""
 
     PARTS = ValueLine, TranscriptLine, CheckpointLine, TaskLine
@@ -131,7 +131,9 @@ class ThreadLine(ThingLine, frozen=True, kw_only=True, tag="thread"):
                 continue
             heads = {unpack(row.key)[3:]: row.value async for row in scan(store, *rows.span(name, HEAD))}
             newest = {
-                str(place[0]): rows.newest_in(id, name) for place, id in heads.items() if len(place) == 1
+                str(namespace[0]): rows.newest_in(id, name)
+                for namespace, id in heads.items()
+                if len(namespace) == 1
             }
             runs: list[Any] = [unpack(row.key)[-1] async for row in scan(store, *rows.span(name, RUN))]
             expiry = ThreadExpiry(store, name)
@@ -212,8 +214,8 @@ async def _export_parts(store: Store, name: str) -> AsyncIterator[Part]:
         last = unpack(row.key)[-1]
         part, _ = read_part(row)
         entries = tuple((id, to_data(namespace, tree)) for id, tree in part.entries)
-        place: dict[str, Any] = {"of": name, "namespace": namespace, "last": last}
-        yield TranscriptLine(name=rows.transcript_name(row), fork=part.fork, entries=entries, **place)
+        common: dict[str, Any] = {"of": name, "namespace": namespace, "last": last}
+        yield TranscriptLine(name=rows.transcript_name(row), fork=part.fork, entries=entries, **common)
     reader = Reader(store)
     for (_, namespace), links in (await reader.links(name)).items():
         for id in reversed(links):
@@ -318,60 +320,60 @@ class _Encoder:
 
     def row(self, part: ThreadPart) -> tuple[bytes, bytes]:
         """Return the key and the value of a part, or a checkpoint's content. Raises InvalidArgumentError."""
-        place = rows.namespace_of(self._thread, part.namespace)
+        namespace = rows.namespace_of(self._thread, part.namespace)
         match part:
             case ValueLine():
                 leaf = _plain_to_leaf(codec.decode(part.value.raw))
                 reference = chunk_reference(leaf, self._secret)
                 self._chunks[part.namespace, part.number] = reference
-                return place.chunk_key(bytes(reference.data)), shrink(leaf)
+                return namespace.chunk_key(bytes(reference.data)), shrink(leaf)
             case TranscriptLine():
                 entries = tuple(
-                    (id, self._item(place, codec.decode(value.raw))) for id, value in part.entries
+                    (id, self._item(namespace, codec.decode(value.raw))) for id, value in part.entries
                 )
                 row = rows.write_row(TranscriptPart(part.fork, entries), "this transcript")
-                return place.transcript_key(part.name, part.last), row
+                return namespace.transcript_key(part.name, part.last), row
             case CheckpointLine():
-                place.checkpoint_key(part.parent or part.id)
+                namespace.checkpoint_key(part.parent or part.id)
                 frame = _plain_to_leaf(codec.decode(part.checkpoint.raw))
                 metadata = _plain_to_leaf(codec.decode(part.metadata.raw))
-                values = self._tree(place, codec.decode(part.values.raw))
+                values = self._tree(namespace, codec.decode(part.values.raw))
                 content = Content(frame, metadata, values, part.transcripts)
-                return place.checkpoint_key(part.id), msgspec.msgpack.encode(content)
+                return namespace.checkpoint_key(part.id), msgspec.msgpack.encode(content)
             case TaskLine():
                 writes = tuple(
-                    Write(each.number, each.channel, self._tree(place, codec.decode(each.value.raw)))
+                    Write(each.number, each.channel, self._tree(namespace, codec.decode(each.value.raw)))
                     for each in part.writes
                 )
                 row = rows.write_row(TaskWrites(part.path, writes), "what this task wrote")
-                return place.write_key(part.checkpoint, part.id), row
+                return namespace.write_key(part.checkpoint, part.id), row
 
     async def operations(self, part: ThreadPart) -> list[Put | Delete]:
         """Return the operations that store a part."""
         key, value = self.row(part)
         if not isinstance(part, CheckpointLine):
             return [Put(key, value)]
-        place = Namespace(self._thread, part.namespace)
+        namespace = Namespace(self._thread, part.namespace)
         packed = await rows.pack_checkpoint(
-            place, part.id, part.parent, value, self._last.get((place, part.parent))
+            namespace, part.id, part.parent, value, self._last.get((namespace, part.parent))
         )
-        self._last = {(place, part.id): packed}
+        self._last = {(namespace, part.id): packed}
         # Deleting the thread has left a row that forbids continuing from its newest checkpoint.
-        return [Put(key, rows.write_checkpoint(packed.chain[-1])), Delete(place.ended_key(part.id))]
+        return [Put(key, rows.write_checkpoint(packed.chain[-1])), Delete(namespace.ended_key(part.id))]
 
-    def _tree(self, place: Namespace, value: Any) -> Tree:
+    def _tree(self, namespace: Namespace, value: Any) -> Tree:
         """Return a tree as `values.pack_tree` makes it."""
         if isinstance(value, list) and not all(isinstance(item, PLAIN) for item in value):
-            return [self._item(place, item) for item in value]
+            return [self._item(namespace, item) for item in value]
         is_special = any(_has_tag(value, tag) for tag in (_VALUE, _OBJECT, _BYTES))
         if isinstance(value, dict) and not is_special and all(isinstance(key, str) for key in value):
-            return {key: self._tree(place, item) for key, item in value.items()}
-        return self._item(place, value)
+            return {key: self._tree(namespace, item) for key, item in value.items()}
+        return self._item(namespace, value)
 
-    def _item(self, place: Namespace, value: Any) -> Tree:
+    def _item(self, namespace: Namespace, value: Any) -> Tree:
         if not _has_tag(value, _VALUE):
             return _plain_to_leaf(value)
         number = value[_VALUE]
-        if not isinstance(number, int) or (place.namespace, number) not in self._chunks:
+        if not isinstance(number, int) or (namespace.name, number) not in self._chunks:
             raise InvalidArgumentError(f"no thread value above this line has the number {number!r:.80}")
-        return self._chunks[place.namespace, number]
+        return self._chunks[namespace.name, number]

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 import msgspec
 from typing_extensions import override
 
-from raftstate.admin.export.keys import RowThing
+from raftstate.admin.export.keys import RowObject
 from raftstate.admin.export.lines import Fields, Line, Name, Part, Wanted
 from raftstate.admin.export.times import SECONDS_MAX, Moment, Seconds, at_ms, deadline_of
 from raftstate.admin.export.values import Data, to_json
@@ -34,7 +34,7 @@ class EmbeddingsFields(Fields, frozen=True, kw_only=True):
     base64: tuple[bytes, ...]
 
 
-class ItemLine(RowThing, frozen=True, kw_only=True, tag="store item"):
+class ItemLine(RowObject, frozen=True, kw_only=True, tag="store item"):
     """An item. `name` is its key, and `keep` its TTL. Only encrypted items have owners."""
 
     namespace: tuple[str, ...]

@@ -94,10 +94,10 @@ class ThreadState(msgspec.Struct, frozen=True):
 async def state_of(store: Store, thread: str, namespace: str = "", checkpoint: str = "") -> ThreadState:
     """Return a thread as of a checkpoint; empty: the newest. Raises NotFoundError and DataLossError."""
     reader = Reader(store)
-    place = namespace_of(thread, namespace)
-    entry = await reader.get(place, checkpoint or None)
+    ns = namespace_of(thread, namespace)
+    entry = await reader.get(ns, checkpoint or None)
     if entry is None:
-        raise _not_found(place, checkpoint)
+        raise _not_found(ns, checkpoint)
     values = await _channel_values(reader, entry)
     shown = _describe_checkpoint(entry)
     waiting = [each for each in shown.nodes if each.changes is None and (each.interrupts or each.error)]
@@ -116,13 +116,13 @@ async def checkpoints_of(
     store: Store, thread: str, namespace: str = "", before: str = "", limit: int = 20
 ) -> list[ThreadCheckpoint]:
     """Return the checkpoints of a thread from before one of them, the newest first. Raises DataLossError."""
-    place = namespace_of(thread, namespace)
-    return [*map(_describe_checkpoint, await Reader(store).checkpoints(*place, before or None, limit, None))]
+    ns = namespace_of(thread, namespace)
+    return [*map(_describe_checkpoint, await Reader(store).checkpoints(*ns, before or None, limit, None))]
 
 
-async def stop_at(store: Store, place: Namespace, checkpoint: str) -> Stop | None:
+async def stop_at(store: Store, namespace: Namespace, checkpoint: str) -> Stop | None:
     """Return whether a node has failed or was interrupted after a checkpoint. This takes one read."""
-    return _stop_reason((await Reader(store).writes(place, [checkpoint]))[checkpoint])
+    return _stop_reason((await Reader(store).writes(namespace, [checkpoint]))[checkpoint])
 
 
 def _stop_reason(written: StoredWrites) -> Stop | None:
@@ -133,13 +133,13 @@ def _stop_reason(written: StoredWrites) -> Stop | None:
     return "interrupted" if "__interrupt__" in channels else None
 
 
-def _not_found(place: Namespace, checkpoint: str) -> NotFoundError:
+def _not_found(namespace: Namespace, checkpoint: str) -> NotFoundError:
     if checkpoint:
         return NotFoundError(
-            f"thread {place.thread!r:.80} has no checkpoint {checkpoint!r:.80}", field="checkpoint"
+            f"thread {namespace.thread!r:.80} has no checkpoint {checkpoint!r:.80}", field="checkpoint"
         )
-    within = f" with a namespace {place.namespace!r:.80}" if place.namespace else ""
-    return NotFoundError(f"there is no thread {place.thread!r:.80}{within}", field="id")
+    within = f" with a namespace {namespace.name!r:.80}" if namespace.name else ""
+    return NotFoundError(f"there is no thread {namespace.thread!r:.80}{within}", field="id")
 
 
 def _plain(tree: Tree) -> Any:
@@ -223,12 +223,12 @@ async def _channel_values(reader: Reader, entry: CheckpointEntry) -> dict[str, A
         stored = b"".join(stored.values())  # shown as one note, with their total size
     values = _plain_dict(stored)
     for channel, pointer in entry.content.transcripts.items():
-        entries, _ = await reader.transcript(entry.place, pointer)
+        entries, _ = await reader.transcript(entry.namespace, pointer)
         values[channel] = [_plain(value) for _, value in entries]
     counters = _plain_dict(entry.content.metadata).get("counters_since_delta_snapshot")
     deltas = [name for name in counters if name not in values] if isinstance(counters, dict) else []
     if deltas:
-        for channel, found in (await history(reader, entry.place, entry.id, deltas, _PLAIN)).items():
+        for channel, found in (await history(reader, entry.namespace, entry.id, deltas, _PLAIN)).items():
             seed = found.get("seed")
             writes = [value for _, _, value in found["writes"]]
             # Only the graph's reducer knows what the writes add up to. That of messages is well known.

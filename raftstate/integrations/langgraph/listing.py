@@ -36,11 +36,11 @@ class Listings:
             self._recent.popitem(last=False)
         return expiry
 
-    def with_index_update(self, store: Store, place: Namespace, checkpoint_id: str) -> Store:
+    def with_index_update(self, store: Store, namespace: Namespace, checkpoint_id: str) -> Store:
         """Return the store for the transaction that makes a checkpoint the newest."""
-        if place.namespace:
+        if namespace.name:
             return store
-        expiry = self.of(place.thread)
+        expiry = self.of(namespace.thread)
 
         async def commit(change: Change, otherwise: Sequence[Any], timeout: Timeout) -> Committed:
             entry = expiry.entry_after(change, checkpoint_id, await owner_of(store, timeout))

@@ -72,10 +72,12 @@ async def prune(threads: Threads, names: Sequence[str], strategy: str, serde: An
         if strategy == "delete":
             await delete(threads, thread)
             continue
-        for place, stored in (await threads.metadata(thread)).items():
-            newest = (await threads.head(place)).id
+        for namespace, stored in (await threads.metadata(thread)).items():
+            newest = (await threads.head(namespace)).id
             if newest in stored:
-                await _remove(threads, place, stored.keys() - await needed_ids(threads, place, newest, serde))
+                await _remove(
+                    threads, namespace, stored.keys() - await needed_ids(threads, namespace, newest, serde)
+                )
 
 
 @whole_call
@@ -87,15 +89,15 @@ async def delete_runs(threads: Threads, run_ids: Collection[str], serde: Any) ->
         async for row in scan(threads.store, *run_span(run_digest(run)), keys_only=True):
             index_rows.setdefault(cast(str, unpack(row.key)[-1]), []).append(row)
     for thread in index_rows:
-        for place, stored in (await threads.metadata(thread)).items():
+        for namespace, stored in (await threads.metadata(thread)).items():
             ids = {each for each, metadata in stored.items() if _run_id(metadata, serde) in runs}
             newest = next((each for each in stored if each not in ids), None)
-            if ids and newest is not None and ids & await needed_ids(threads, place, newest, serde):
+            if ids and newest is not None and ids & await needed_ids(threads, namespace, newest, serde):
                 raise FailedPreconditionError(
                     f"can't delete these runs of thread {thread!r}: later checkpoints have delta channels"
                     " that are made of what the runs wrote; delete the thread, or the later runs, too"
                 )
-            await _remove(threads, place, ids)
+            await _remove(threads, namespace, ids)
     for thread, rows in index_rows.items():
         for row in rows:  # a run that has continued since keeps its index rows
             keys = run_keys(unpack(row.key)[1], thread)
@@ -108,61 +110,61 @@ def _run_id(metadata: bytes, serde: Any) -> str | None:
     return None if run is None else str(run)
 
 
-async def _remove(threads: Threads, place: Namespace, ids: Collection[str]) -> None:
-    """Remove checkpoints of one place, and what tasks wrote after them."""
+async def _remove(threads: Threads, namespace: Namespace, ids: Collection[str]) -> None:
+    """Remove checkpoints of one namespace, and what tasks wrote after them."""
     # In a thread that has expired, the rows that are stored again would pass for new writes.
-    if ids and not await ThreadExpiry(threads.store, place.thread).clear(None):
-        store = owned(threads.store, span(place.thread), follows=True)
-        while not await _try_remove(store, place, ids):
+    if ids and not await ThreadExpiry(threads.store, namespace.thread).clear(None):
+        store = owned(threads.store, span(namespace.thread), follows=True)
+        while not await _try_remove(store, namespace, ids):
             pass  # another one was stored meanwhile
-        while not await _try_sweep(store, place):
+        while not await _try_sweep(store, namespace):
             pass
-        await ThreadExpiry(threads.store, place.thread).update_entry(None)
-        threads.recent.drop(place)
+        await ThreadExpiry(threads.store, namespace.thread).update_entry(None)
+        threads.recent.drop(namespace)
 
 
-async def _read_head(store: Store, place: Namespace) -> tuple[str | None, raftstate.Compare]:
+async def _read_head(store: Store, namespace: Namespace) -> tuple[str | None, raftstate.Compare]:
     """Return the newest checkpoint, and a compare that holds until another one is stored."""
-    row = await store.get(place.head_key())
-    return None if row is None else row.value.decode(), unmoved(place.head_key(), row)
+    row = await store.get(namespace.head_key())
+    return None if row is None else row.value.decode(), unmoved(namespace.head_key(), row)
 
 
-async def _try_sweep(store: Store, place: Namespace) -> bool:
+async def _try_sweep(store: Store, namespace: Namespace) -> bool:
     """Delete the chunks and messages that no checkpoint or write refers to. A write that refers to a chunk
     later stores it again, unless an existing checkpoint has it.
     """
-    _, unchanged = await _read_head(store, place)
-    chunks = scan(store, *span(place.thread, CHUNK, place.namespace), keys_only=True)
+    _, unchanged = await _read_head(store, namespace)
+    chunks = scan(store, *span(namespace.thread, CHUNK, namespace.name), keys_only=True)
     found = {chunk_name(row): row async for row in chunks}
     reader = Reader(store)
-    links = (await reader.links(*place)).get(place, {})
+    links = (await reader.links(*namespace)).get(namespace, {})
     pointers: set[Pointer] = set()
     for checkpoint_id in links:
-        loaded = await reader.read(place, checkpoint_id, links)
+        loaded = await reader.read(namespace, checkpoint_id, links)
         if loaded is None:
             continue
         content = content_of(loaded)
         pointers.update(content.transcripts.values())
         for name in names_in(content.values):
             found.pop(name, None)
-    async for row in scan(store, *span(place.thread, WRITE, place.namespace)):
+    async for row in scan(store, *span(namespace.thread, WRITE, namespace.name)):
         for write in read_writes(row)[1].writes:
             for name in names_in(write.value):
                 found.pop(name, None)
-    messages, used = await find_unused(store, place, pointers)
+    messages, used = await find_unused(store, namespace, pointers)
     # Messages first, so that every remaining one has its chunk.
     unused = [*messages, *(row for name, row in found.items() if name not in used)]
     changes = [Change((unmoved(row.key, row),), (raftstate.Delete(row.key),)) for row in unused]
     return await commit_all(store, changes, unchanged)
 
 
-async def _try_remove(store: Store, place: Namespace, ids: Collection[str]) -> bool:
-    head, unchanged = await _read_head(store, place)
+async def _try_remove(store: Store, namespace: Namespace, ids: Collection[str]) -> bool:
+    head, unchanged = await _read_head(store, namespace)
     reader = Reader(store)  # a new one has no cache, so its results agree with `links`
-    links = (await reader.links(*place)).get(place, {})
+    links = (await reader.links(*namespace)).get(namespace, {})
     if head in ids:
         newest = next((each for each in links if each not in ids), None)
-        start, end = place.head_span()
+        start, end = namespace.head_span()
         change = (
             raftstate.Delete(start, range_end=end)
             if newest is None
@@ -172,28 +174,28 @@ async def _try_remove(store: Store, place: Namespace, ids: Collection[str]) -> b
         return False  # try again with the new head
     for link in sorted(links.values(), key=lambda each: each.position):
         if link.id not in ids and link.base in ids:
-            rebased = await _rebase(reader, place, link, links, ids)
+            rebased = await _rebase(reader, namespace, link, links, ids)
             links[link.id] = rebased
-            put = raftstate.Put(place.checkpoint_key(link.id), write_checkpoint(rebased))
+            put = raftstate.Put(namespace.checkpoint_key(link.id), write_checkpoint(rebased))
             if not (await store.txn().when(unchanged).then(put).commit()).succeeded:
                 return False
     changes = []
     for each in [each for each in links if each in ids]:
-        start, end = place.writes_span(each)
-        deletes = raftstate.Delete(place.checkpoint_key(each)), raftstate.Delete(start, range_end=end)
+        start, end = namespace.writes_span(each)
+        deletes = raftstate.Delete(namespace.checkpoint_key(each)), raftstate.Delete(start, range_end=end)
         changes.append(Change((), deletes))
     return await commit_all(store, changes, unchanged)
 
 
 async def _rebase(
-    reader: Reader, place: Namespace, link: Link, links: dict[str, Link], ids: Collection[str]
+    reader: Reader, namespace: Namespace, link: Link, links: dict[str, Link], ids: Collection[str]
 ) -> Link:
     """Pack a checkpoint again: as the difference to the nearest earlier one that stays, or whole."""
-    loaded = await reader.read(place, link.id, links)
+    loaded = await reader.read(namespace, link.id, links)
     assert loaded is not None  # it is in `links`
     base = next((each for each in reversed(loaded.chain[:-1]) if each.id not in ids), None)
-    last = None if base is None else await reader.read(place, base.id, links)
-    return (await pack_checkpoint(place, link.id, link.parent, loaded.state, last)).chain[-1]
+    last = None if base is None else await reader.read(namespace, base.id, links)
+    return (await pack_checkpoint(namespace, link.id, link.parent, loaded.state, last)).chain[-1]
 
 
 @whole_call

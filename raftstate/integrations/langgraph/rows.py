@@ -3,7 +3,7 @@
     ("graph", thread, "c", namespace, id)          a checkpoint: parent, metadata, content
     ("graph", thread, "head", namespace)           the id of the one that was stored last
     ("graph", thread, "head", namespace, "worker") who stored something last, if there are delta channels
-    ("graph", thread, "p", namespace, name)        a part of several values, see `values`
+    ("graph", thread, "p", namespace, name)        a chunk that values share, see `values`
     ("graph", thread, "run", id)                   a run of LangGraph that stored checkpoints here
     ("graph", thread, "t", namespace, name, last)  messages, see `transcripts`
     ("graph", thread, "w", namespace, id, task)    what a task wrote after a checkpoint
@@ -56,12 +56,10 @@ Pointer = tuple[str, int]
 
 
 class Namespace(NamedTuple):
-    """A thread and one of its namespaces, called a "place" in this package. The namespace "" belongs to the
-    graph itself, and others to its subgraphs.
-    """
+    """One namespace of a thread. The name "" belongs to the graph itself, and others to its subgraphs."""
 
     thread: str
-    namespace: str
+    name: str
 
     def checkpoint_key(self, checkpoint_id: str) -> bytes:
         """Return the key of a checkpoint."""
@@ -97,27 +95,27 @@ class Namespace(NamedTuple):
 
     def transcript_key(self, name: str, last: int) -> bytes:
         """Return the key of entries of a transcript, up to the last of them."""
-        return pack((KIND, self.thread, TRANSCRIPT, self.namespace, _pack_id(name), last))
+        return pack((KIND, self.thread, TRANSCRIPT, self.name, _pack_id(name), last))
 
     def transcript_span(self, name: str) -> tuple[bytes, bytes]:
         """Return [start, end) of all entries of a transcript."""
-        return prefix_range((KIND, self.thread, TRANSCRIPT, self.namespace, _pack_id(name)))
+        return prefix_range((KIND, self.thread, TRANSCRIPT, self.name, _pack_id(name)))
 
 
 @lru_cache(maxsize=1_024)
-def _prefix(place: Namespace, kind: str, *checkpoint_id: str) -> bytes:
+def _prefix(namespace: Namespace, kind: str, *checkpoint_id: str) -> bytes:
     """Return the prefix of the keys of a kind. It is cached: a turn needs the same few about fifty times."""
-    return pack((KIND, place.thread, kind, place.namespace, *map(_pack_descending, checkpoint_id)))
+    return pack((KIND, namespace.thread, kind, namespace.name, *map(_pack_descending, checkpoint_id)))
 
 
 def namespace_of(thread: object, namespace: object) -> Namespace:
-    """Return a place. Raises InvalidArgumentError if its names don't fit a key."""
-    place = Namespace(str(thread), str(namespace))
+    """Return a namespace. Raises InvalidArgumentError if its names don't fit a key."""
+    ns = Namespace(str(thread), str(namespace))
     try:
-        size = sum(len(name.encode()) for name in place)
+        size = sum(len(name.encode()) for name in ns)
     except UnicodeEncodeError as error:
         raise InvalidArgumentError(
-            f"thread_id must be valid Unicode, got {place.thread!r:.80}", field="thread_id"
+            f"thread_id must be valid Unicode, got {ns.thread!r:.80}", field="thread_id"
         ) from error
     if size > _NAMES_BYTES_MAX:
         raise InvalidArgumentError(
@@ -125,7 +123,7 @@ def namespace_of(thread: object, namespace: object) -> Namespace:
             " use a shorter thread_id, or nest fewer subgraphs",
             field="thread_id",
         )
-    return place
+    return ns
 
 
 def run_span(run: Element) -> tuple[bytes, bytes]:
@@ -166,14 +164,14 @@ def write_checkpoint(link: Link) -> bytes:
 
 
 async def pack_checkpoint(
-    place: Namespace, checkpoint_id: str, parent: str | None, state: bytes, last: Loaded | None
+    namespace: Namespace, checkpoint_id: str, parent: str | None, state: bytes, last: Loaded | None
 ) -> Loaded:
     """Pack a checkpoint's encoded content: as a difference to `last` or to one of its bases, or whole."""
     packed = await pack_state(state, last)
     size = len(state)
     state_sum = checksum(state)
     link = Link(
-        checkpoint_id, place.thread, parent, packed.base, packed.position, size, state_sum, packed.payload
+        checkpoint_id, namespace.thread, parent, packed.base, packed.position, size, state_sum, packed.payload
     )
     return Loaded(state, (*packed.chain, link), whole_size=packed.whole_size)
 
@@ -187,14 +185,14 @@ def newest_in(head: bytes, thread: str) -> str:
 
 
 def checkpoint_of(row: Row) -> tuple[Namespace, str]:
-    """Return the place and id of a checkpoint, from its key."""
+    """Return the namespace and id of a checkpoint, from its key."""
     _, thread, _, namespace, element = unpack(row.key)
     return Namespace(cast(str, thread), cast(str, namespace)), _unpack_descending(element)
 
 
 def read_checkpoint(row: Row) -> tuple[Namespace, Link]:
-    """Return a checkpoint and its place. Raises DataLossError."""
-    place, checkpoint_id = checkpoint_of(row)
+    """Return a checkpoint and its namespace. Raises DataLossError."""
+    namespace, checkpoint_id = checkpoint_of(row)
     try:
         found = msgspec.msgpack.decode(row.value, type=CheckpointRow)
         parent = None if found.parent is None else _unpack_id(found.parent)
@@ -203,11 +201,11 @@ def read_checkpoint(row: Row) -> tuple[Namespace, Link]:
             base = parent if found.base == b"" else _unpack_id(found.base)
     except (msgspec.DecodeError, ValueError) as error:
         raise DataLossError(
-            f"checkpoint {checkpoint_id} of {place.thread!r} is not readable: {error}"
+            f"checkpoint {checkpoint_id} of {namespace.thread!r} is not readable: {error}"
         ) from error
     payload = FRAME + found.payload
-    return place, Link(
-        checkpoint_id, place.thread, parent, base, found.position, found.size, found.checksum, payload
+    return namespace, Link(
+        checkpoint_id, namespace.thread, parent, base, found.position, found.size, found.checksum, payload
     )
 
 
@@ -259,16 +257,16 @@ class CheckpointEntry(NamedTuple):
     """A checkpoint with all that belongs to it.
 
     Attributes:
-        place: its thread and namespace.
+        namespace: its thread and namespace.
         id: of the checkpoint.
         parent: id of the one before it; None: it is the first.
         content: without names of chunks.
         writes: (task, path, write), in the order in which the graph applies them.
-        head: id of the newest checkpoint of its place when this one was read.
-        turn: revision of the place's "worker" row at that time; 0: there was none.
+        head: id of the newest checkpoint of its namespace when this one was read.
+        turn: revision of the namespace's "worker" row at that time; 0: there was none.
     """
 
-    place: Namespace
+    namespace: Namespace
     id: str
     parent: str | None
     content: Content

@@ -37,8 +37,8 @@ from raftstate.integrations.langgraph.configs import (
     is_replay,
     is_run,
     may_writes_wait,
+    namespace_in,
     owner_of,
-    place_of,
 )
 from raftstate.integrations.langgraph.conversion import check_same, to_draft, to_tuple, to_written
 from raftstate.integrations.langgraph.deltas import DELTAS, history
@@ -185,7 +185,7 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
         while is_storing:
             for _ in range(_LOOP_TURNS_MAX):
                 await asyncio.sleep(0)
-            is_storing = await self._do(self._threads.unfinished.finish(place_of(config)))
+            is_storing = await self._do(self._threads.unfinished.finish(namespace_in(config)))
         entry = await self._do(self._get(config))
         if entry is None:
             return None
@@ -248,21 +248,21 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
         checkpoint = {**checkpoint, "channel_values": detached(checkpoint["channel_values"])}
         make = partial(to_draft, self.serde, config, checkpoint, metadata, new_versions)
         if rough_size(checkpoint["channel_values"]) < THREAD_BYTES_MIN:
-            place, draft = make()
-            stored = await self._do(self._threads.put(place, draft))
+            namespace, draft = make()
+            stored = await self._do(self._threads.put(namespace, draft))
         else:
-            place = place_of(config)
-            draft, stored = await self._do(self._put_large(place, partial(copy_context().run, make)))
+            namespace = namespace_in(config)
+            draft, stored = await self._do(self._put_large(namespace, partial(copy_context().run, make)))
         check_same(self.serde, draft, stored)
-        return config_of(place, draft.id)
+        return config_of(namespace, draft.id)
 
     async def _put_large(
-        self, place: Namespace, make: Callable[[], tuple[Namespace, Draft]]
+        self, namespace: Namespace, make: Callable[[], tuple[Namespace, Draft]]
     ) -> tuple[Draft, CheckpointEntry | None]:
         """Serialize a checkpoint on a thread, and store it. A run that begins meanwhile waits for both."""
-        with self._threads.unfinished.storing(place):
+        with self._threads.unfinished.storing(namespace):
             _, draft = await to_thread(make)
-            return draft, await self._threads.put(place, draft)
+            return draft, await self._threads.put(namespace, draft)
 
     async def aput_writes(
         self, config: Config, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
@@ -275,7 +275,7 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
 
         Raises `raftstate.InvalidArgumentError`, a ValueError, if there are fewer.
         """
-        found = await self._do(self._reader(config).transcript(place_of(config), tuple(ref)))
+        found = await self._do(self._reader(config).transcript(namespace_in(config), tuple(ref)))
         return transcript_of(ref, *found, self.serde)
 
     async def aget_delta_channel_history(self, *, config: Config, channels: Sequence[str]) -> dict[str, Any]:
@@ -321,13 +321,13 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
     # ---- shared by the async and the sync calls
 
     def _reader(self, config: Config) -> Reader:
-        return self._threads.for_owner(place_of(config).thread, owner_of(config["configurable"]))
+        return self._threads.for_owner(namespace_in(config).thread, owner_of(config["configurable"]))
 
     def _get(self, config: Config) -> Coroutine[Any, Any, CheckpointEntry | None]:
-        place = place_of(config)
+        namespace = namespace_in(config)
         checkpoint_id = config["configurable"].get("checkpoint_id") or None
         return self._threads.load_entry(
-            place, checkpoint_id, owner_of(config["configurable"]), begins=is_run(config)
+            namespace, checkpoint_id, owner_of(config["configurable"]), begins=is_run(config)
         )
 
     def _put_writes(
@@ -345,16 +345,16 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
     ) -> list[CheckpointEntry]:
         wanted = partial(self._matches, filter) if filter else None
         older_than = before["configurable"].get("checkpoint_id") if before else None
-        place = place_of(config)
+        ns = namespace_in(config)
         names = config["configurable"]
         if names.get("checkpoint_id"):
             entry = await self._get(config)
             if entry is None or (wanted is not None and not wanted(entry.content.metadata)):
                 return []
             return [entry] if (older_than is None or entry.id < older_than) and limit != 0 else []
-        namespace = place.namespace if names.get("checkpoint_ns") is not None else None
+        namespace = ns.name if names.get("checkpoint_ns") is not None else None
         return await self._threads.checkpoints(
-            place.thread, namespace, older_than, limit, wanted, owner_of(names)
+            ns.thread, namespace, older_than, limit, wanted, owner_of(names)
         )
 
     def _matches(self, filter: dict[str, Any], packed: bytes) -> bool:
@@ -362,12 +362,12 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
         return all(metadata.get(key) == value for key, value in filter.items())
 
     async def _history(self, config: Config, channels: Sequence[str]) -> dict[str, Any]:
-        place = place_of(config)
+        namespace = namespace_in(config)
         reader = self._reader(config)
-        checkpoint_id = config["configurable"].get("checkpoint_id") or (await reader.head(place)).id
+        checkpoint_id = config["configurable"].get("checkpoint_id") or (await reader.head(namespace)).id
         if checkpoint_id is None:
             return {channel: {"writes": []} for channel in channels}
-        return await history(reader, place, checkpoint_id, channels, self.serde)
+        return await history(reader, namespace, checkpoint_id, channels, self.serde)
 
     # ---- the same calls for threads
 
@@ -408,9 +408,9 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
 
     def put(self, config: Config, checkpoint: Any, metadata: Any, new_versions: Any) -> Config:
         """Store a checkpoint, as `AsyncRaftSaver.aput` does."""
-        place, draft = to_draft(self.serde, config, checkpoint, metadata, new_versions)
-        check_same(self.serde, draft, self._wait(self._threads.put(place, draft)))
-        return config_of(place, draft.id)
+        namespace, draft = to_draft(self.serde, config, checkpoint, metadata, new_versions)
+        check_same(self.serde, draft, self._wait(self._threads.put(namespace, draft)))
+        return config_of(namespace, draft.id)
 
     def put_writes(
         self, config: Config, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
@@ -420,7 +420,7 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
 
     def get_transcript(self, *, config: Config, ref: Any) -> Any:
         """Return the messages of a transcript, as `AsyncRaftSaver.aget_transcript` does."""
-        found = self._wait(self._reader(config).transcript(place_of(config), tuple(ref)))
+        found = self._wait(self._reader(config).transcript(namespace_in(config), tuple(ref)))
         return transcript_of(ref, *found, self.serde)
 
     def get_delta_channel_history(self, *, config: Config, channels: Sequence[str]) -> dict[str, Any]:

@@ -23,10 +23,10 @@ from raftstate.protocol.operations import Put
 NO_TASK = "00000000-0000-0000-0000-000000000000"
 """LangGraph's task id for what comes from outside a graph. It stores such writes again, with the new ones."""
 WAIT_S = 0.005
-"""Writes wait until their place has stored no checkpoint for this long."""
+"""Writes wait until their namespace has stored no checkpoint for this long."""
 _WAITING_BYTES_MAX = 256 << 10
 """Larger writes could make the checkpoint's transaction too large."""
-_PLACES_MAX = 1_000
+_NAMESPACES_MAX = 1_000
 _STEPS_MAX = 16
 
 Within = Sequence[tuple[Namespace, str]]
@@ -39,7 +39,7 @@ class Written(NamedTuple):
     """The writes of one task after a checkpoint.
 
     Attributes:
-        place: of the checkpoint.
+        namespace: of the checkpoint.
         id: of the checkpoint.
         within: checkpoints of the graphs that contain this one; these must not have ended.
         task: id of the task.
@@ -48,7 +48,7 @@ class Written(NamedTuple):
         owner: of a new thread.
     """
 
-    place: Namespace
+    namespace: Namespace
     id: str
     within: Within
     task: str
@@ -59,7 +59,7 @@ class Written(NamedTuple):
     @property
     def key(self) -> bytes:
         """The key of the task's row. Raises InvalidArgumentError."""
-        return self.place.write_key(self.id, self.task)
+        return self.namespace.write_key(self.id, self.task)
 
     def puts(self, stored: TaskWrites | None, secret: bytes, known: Container[bytes] = ()) -> list[Put]:
         """Return the task's row and its chunks. Raises InvalidArgumentError.
@@ -75,7 +75,7 @@ class Written(NamedTuple):
         }
         splitter = Splitter(known, bytes_max=PART_BYTES, secret=secret)
         cut = tuple(Write(each.number, each.channel, splitter.cut(each.value)) for each in merged.values())
-        chunks = [Put(self.place.chunk_key(name), shrink(each)) for name, each in splitter.made.items()]
+        chunks = [Put(self.namespace.chunk_key(name), shrink(each)) for name, each in splitter.made.items()]
         row = TaskWrites((stored or self.new).path, cut)
         value = write_row(row, "what a task wrote", sum(put.size_bytes for put in chunks))
         return [Put(self.key, value), *chunks]
@@ -118,7 +118,7 @@ class Waiter:
             self.is_stored.set_result(is_stored)
 
 
-class _Place:
+class _NamespaceWrites:
     """The waiting writes of one namespace of a thread.
 
     `storing`: how many checkpoints are being stored. `stored`: how many such calls have ended. `closed`:
@@ -140,51 +140,51 @@ class WaitingWrites:
     """The writes of one saver that wait for a checkpoint."""
 
     def __init__(self) -> None:
-        self._places: dict[Namespace, _Place] = {}
+        self._namespaces: dict[Namespace, _NamespaceWrites] = {}
 
     async def wait(self, written: Written) -> bool:
         """Wait for the next checkpoint. Return whether it has stored the writes."""
-        place = self._place(written.place)
+        namespace = self._namespace(written.namespace)
         step = (written.id, written.worker)
-        if step in place.closed or not written.can_wait():
+        if step in namespace.closed or not written.can_wait():
             # Parallel tasks don't wait, because each would hold one of LangGraph's few threads.
-            place.release(step)
+            namespace.release(step)
             return False
-        place.closed.append(step)
+        namespace.closed.append(step)
         waiter = Waiter(written)
-        place.waiters[step] = waiter
+        namespace.waiters[step] = waiter
         try:
-            while step in place.waiters:
-                stored = place.stored
+            while step in namespace.waiters:
+                stored = namespace.stored
                 await asyncio.wait([waiter.is_stored], timeout=WAIT_S)
-                if not place.storing and place.stored == stored:
-                    place.release(step)
+                if not namespace.storing and namespace.stored == stored:
+                    namespace.release(step)
             return await waiter.is_stored
         finally:
-            place.release(step)
+            namespace.release(step)
 
     @contextmanager
     def storing(
         self, namespace: Namespace, parent: Step, step: Step, *, has_deltas: bool
     ) -> Iterator[Waiter | None]:
         """Within this block a checkpoint is stored. Yield the writes that wait for it."""
-        place = self._place(namespace)
-        waiter = place.waiters.pop(parent, None)
-        place.closed.extend((parent, step) if has_deltas else (parent,))
-        place.storing += 1
+        ns = self._namespace(namespace)
+        waiter = ns.waiters.pop(parent, None)
+        ns.closed.extend((parent, step) if has_deltas else (parent,))
+        ns.storing += 1
         try:
             yield waiter
         finally:
-            place.storing -= 1
-            place.stored += 1
+            ns.storing -= 1
+            ns.stored += 1
             if waiter is not None:
                 waiter.release()
             if has_deltas:
-                place.release(step)
+                ns.release(step)
 
-    def _place(self, namespace: Namespace) -> _Place:
-        place = self._places.pop(namespace) if namespace in self._places else _Place()
-        self._places[namespace] = place
-        if len(self._places) > _PLACES_MAX:
-            del self._places[next(iter(self._places))]
-        return place
+    def _namespace(self, namespace: Namespace) -> _NamespaceWrites:
+        ns = self._namespaces.pop(namespace) if namespace in self._namespaces else _NamespaceWrites()
+        self._namespaces[namespace] = ns
+        if len(self._namespaces) > _NAMESPACES_MAX:
+            del self._namespaces[next(iter(self._namespaces))]
+        return ns

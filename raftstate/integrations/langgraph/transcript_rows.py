@@ -25,7 +25,7 @@ class Part(msgspec.Struct, array_like=True, frozen=True, tag=1):
     entries: Entries
 
 
-async def read(store: Store, place: Namespace, pointer: Pointer) -> tuple[Entries, bool]:
+async def read(store: Store, namespace: Namespace, pointer: Pointer) -> tuple[Entries, bool]:
     """Return a transcript's entries up to a pointer, and whether the transcript has later ones.
 
     Raises InvalidArgumentError when they are not there.
@@ -36,7 +36,7 @@ async def read(store: Store, place: Namespace, pointer: Pointer) -> tuple[Entrie
     while next_pointer is not None:
         name, head = next_pointer
         next_pointer = None
-        async for row in scan(store, *place.transcript_span(name)):
+        async for row in scan(store, *namespace.transcript_span(name)):
             part, entries = read_part(row)
             next_pointer = next_pointer or part.fork
             found |= {position: entry for position, entry in entries.items() if position <= head}

@@ -107,7 +107,7 @@ def additions_of(values: Mapping[str, Any], new_versions: Mapping[str, Any], ser
 
 async def plan_additions(
     store: Store,
-    place: Namespace,
+    namespace: Namespace,
     additions: Iterable[Addition],
     before: Mapping[str, Pointer],
     splitter: Splitter,
@@ -116,7 +116,7 @@ async def plan_additions(
 
     Args:
         store: has the transcripts.
-        place: their thread and namespace.
+        namespace: their thread and namespace.
         additions: of a checkpoint.
         before: pointers of the checkpoint that it follows, by channels.
         cutter: cuts the entries.
@@ -130,14 +130,14 @@ async def plan_additions(
         name, head = each.pointer
         parent_head = heads.get(name)
         needs_first = parent_head is None or each.fork is not None
-        first = await _read_first_part(store, place, name) if needs_first else None
-        start, end = place.transcript_span(name)
+        first = await _read_first_part(store, namespace, name) if needs_first else None
+        start, end = namespace.transcript_span(name)
         is_new = parent_head is None and first is None
         if first is not None and each.fork not in (None, first.fork):
             raise bad_transcript(name, f"it forks off {first.fork}, not {each.fork}")
         if not each.is_written:
             if head != parent_head:
-                plan.compares.append(await _compare_exists(store, place, each.pointer))
+                plan.compares.append(await _compare_exists(store, namespace, each.pointer))
             continue
         if is_new:
             if each.fork is not None and heads.get(each.fork[0], -1) < each.fork[1]:
@@ -150,13 +150,13 @@ async def plan_additions(
         if not is_new:
             if not each.entries:
                 continue
-            start = place.transcript_key(name, parent_head + 1)
+            start = namespace.transcript_key(name, parent_head + 1)
             plan.must_be_empty.append((start, end))
         plan.compares.append(raftstate.where(start, range_end=end).missing())
         values = splitter.cut([value for _, value in each.entries])
         ids = (message_id for message_id, _ in each.entries)
         part = Part(each.fork if is_new else None, tuple(zip(ids, values, strict=True)))
-        key = place.transcript_key(name, head)
+        key = namespace.transcript_key(name, head)
         plan.puts.append(raftstate.Put(key, write_row(part, "what a checkpoint adds to a transcript")))
     return plan
 
@@ -171,7 +171,7 @@ async def check_free(store: Store, must_be_empty: Iterable[tuple[bytes, bytes]])
 
 
 async def check_again(
-    store: Store, place: Namespace, additions: Iterable[Addition], stored: Mapping[str, Pointer]
+    store: Store, namespace: Namespace, additions: Iterable[Addition], stored: Mapping[str, Pointer]
 ) -> None:
     """Check the additions of a checkpoint that is put a second time. `stored`: its pointers by channel.
 
@@ -182,7 +182,7 @@ async def check_again(
         if stored.get(each.channel) != each.pointer:
             raise bad_transcript(name, f"the checkpoint is stored already, with {stored.get(each.channel)}")
         ids: dict[int, str] = {}
-        async for row in scan(store, *place.transcript_span(name)):
+        async for row in scan(store, *namespace.transcript_span(name)):
             ids |= {position: message_id for position, (message_id, _) in read_part(row)[1].items()}
         for position, (message_id, _) in enumerate(each.entries, each.base + 1):
             if ids.get(position) != message_id:
@@ -192,11 +192,11 @@ async def check_again(
 
 
 async def find_unused(
-    store: Store, place: Namespace, pointers: Iterable[Pointer]
+    store: Store, namespace: Namespace, pointers: Iterable[Pointer]
 ) -> tuple[list[Row], set[bytes]]:
     """Return the rows that no pointer needs, and the names of the chunks in all other rows."""
     rows: dict[str, list[Row]] = {}
-    async for row in scan(store, *span(place.thread, TRANSCRIPT, place.namespace)):
+    async for row in scan(store, *span(namespace.thread, TRANSCRIPT, namespace.name)):
         rows.setdefault(transcript_name(row), []).append(row)
     needed: dict[str, int] = {}
     to_visit = list(pointers)
@@ -234,15 +234,17 @@ def pointers_of(stored: Mapping[str, Pointer]) -> dict[str, Any]:
     return {channel: types._TranscriptRef(*pointer) for channel, pointer in stored.items()}
 
 
-async def _read_first_part(store: Store, place: Namespace, name: str) -> Part | None:
-    rows = await store.range(*place.transcript_span(name), limit=1, skip_count=True)
+async def _read_first_part(store: Store, namespace: Namespace, name: str) -> Part | None:
+    rows = await store.range(*namespace.transcript_span(name), limit=1, skip_count=True)
     return read_part(rows.kvs[0])[0] if rows.kvs else None
 
 
-async def _compare_exists(store: Store, place: Namespace, pointer: Pointer) -> raftstate.Compare:
+async def _compare_exists(store: Store, namespace: Namespace, pointer: Pointer) -> raftstate.Compare:
     """Return a compare that holds while all entries up to a pointer exist."""
-    _, end = place.transcript_span(pointer[0])
-    rows = await store.range(place.transcript_key(*pointer), end, limit=1, keys_only=True, skip_count=True)
+    _, end = namespace.transcript_span(pointer[0])
+    rows = await store.range(
+        namespace.transcript_key(*pointer), end, limit=1, keys_only=True, skip_count=True
+    )
     if not rows.kvs:
         raise bad_transcript(
             pointer[0], f"there is no entry {pointer[1]}, and its channel has no new version"

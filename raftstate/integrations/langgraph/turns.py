@@ -1,7 +1,4 @@
-"""Keeps two runs from writing in turns to a LangGraph thread with delta channels; see `threads`.
-
-A "place" is a thread and one of its namespaces.
-"""
+"""Keeps two runs from writing in turns to a LangGraph thread with delta channels; see `threads`."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ from raftstate.models.base.store import Row
 
 
 class Worker(NamedTuple):
-    """A run of a graph in one place.
+    """A run of a graph in one namespace.
 
     Attributes:
         name: differs from run to run; "": there was no checkpoint when it began.
@@ -31,19 +28,19 @@ class Worker(NamedTuple):
 
 
 class Turn:
-    """Whether a worker may go on in a place with delta channels.
+    """Whether a worker may go on in a namespace with delta channels.
 
-    Such a place has a row with the name of the worker that wrote last. A worker is refused if another one has
-    written since it began. Other places have no such row, and no worker is refused there.
+    Such a namespace has a row with the name of the worker that wrote last. A worker is refused if another one
+    has written since it began. Other namespaces have no such row, and no worker is refused there.
 
     Args:
-        place: the place.
+        namespace: the namespace.
         worker: the worker.
         is_last: whether the row names this one, as far as is known without reading it.
     """
 
-    def __init__(self, place: Namespace, worker: Worker, is_last: bool) -> None:
-        self._key = place.worker_key()
+    def __init__(self, namespace: Namespace, worker: Worker, is_last: bool) -> None:
+        self._key = namespace.worker_key()
         self._name = worker.name.encode()
         self._worker = worker
         self._revision = None if is_last else worker.turn  # the row's; None: compare its value instead

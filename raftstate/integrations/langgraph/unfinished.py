@@ -30,12 +30,12 @@ class Unfinished:
     """The writes that one client has in flight. Use it only on the client's event loop."""
 
     def __init__(self) -> None:
-        self._places: WeakValueDictionary[Namespace, _Writes] = WeakValueDictionary()
+        self._namespaces: WeakValueDictionary[Namespace, _Writes] = WeakValueDictionary()
 
     @contextmanager
-    def storing(self, place: Namespace) -> Iterator[None]:
-        """Within this block, something is being stored in a place."""
-        writes = self._places.setdefault(place, _Writes())
+    def storing(self, namespace: Namespace) -> Iterator[None]:
+        """Within this block, something is being stored in a namespace."""
+        writes = self._namespaces.setdefault(namespace, _Writes())
         writes.begun += 1
         done = asyncio.get_running_loop().create_future()
         writes.unfinished.add(done)
@@ -45,22 +45,22 @@ class Unfinished:
             writes.unfinished.remove(done)
             done.set_result(None)
 
-    async def finish(self, place: Namespace) -> bool:
-        """Wait until nothing is being stored in a place. Return whether something was."""
-        writes = self._places.get(place)
+    async def finish(self, namespace: Namespace) -> bool:
+        """Wait until nothing is being stored in a namespace. Return whether something was."""
+        writes = self._namespaces.get(namespace)
         was_storing = writes is not None and bool(writes.unfinished)
         while writes is not None and writes.unfinished:
             await asyncio.wait(writes.unfinished)
         return was_storing
 
-    async def read_when_idle(self, place: Namespace, read: Callable[[], Awaitable[T]]) -> T:
-        """Call `read` until no write to the place has overlapped it, and return its result.
+    async def read_when_idle(self, namespace: Namespace, read: Callable[[], Awaitable[T]]) -> T:
+        """Call `read` until no write to the namespace has overlapped it, and return its result.
 
         LangGraph stores one step after the other, so the next write may begin only during the read.
         """
-        writes = self._places.setdefault(place, _Writes())
+        writes = self._namespaces.setdefault(namespace, _Writes())
         while True:
-            await self.finish(place)
+            await self.finish(namespace)
             begun = writes.begun
             found = await read()
             if writes.begun == begun:

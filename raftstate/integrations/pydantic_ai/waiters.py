@@ -43,12 +43,12 @@ class Token(NamedTuple):
     """Names a wait, and allows its holder to answer it.
 
     Attributes:
-        place: a workflow's name, or a job's queue and id.
+        address: a workflow's name, or a job's queue and id.
         wait: the name of the wait's first step, whose result has the secret.
         secret: random text.
     """
 
-    place: tuple[str, ...]
+    address: tuple[str, ...]
     wait: str
     secret: str
 
@@ -65,7 +65,7 @@ class Token(NamedTuple):
 
     def encode(self) -> str:
         """Return it as a JSON list in base64."""
-        return urlsafe_b64encode(json.dumps([*self.place, self.wait, self.secret]).encode()).decode()
+        return urlsafe_b64encode(json.dumps([*self.address, self.wait, self.secret]).encode()).decode()
 
     def fits(self, first_result: object) -> bool:
         """Return whether the result of the wait's first step has this token's secret."""
@@ -102,12 +102,12 @@ class _Wait(NamedTuple):
 
 
 class _Waiter(ExternalEventWaiter):
-    """What jobs and workflows share. `agent`: the agent's name. `place`: see `Token`."""
+    """What jobs and workflows share. `agent`: the agent's name. `address`: see `Token`."""
 
-    def __init__(self, journal: Journal, agent: str, place: tuple[str, ...]) -> None:
+    def __init__(self, journal: Journal, agent: str, address: tuple[str, ...]) -> None:
         self._journal = journal
         self._agent = agent
-        self._place = place
+        self._address = address
 
     @override
     async def wait(
@@ -116,7 +116,7 @@ class _Waiter(ExternalEventWaiter):
         step = self._journal.unique(f"{self._agent}__external_event.{name}")
         until_s = None if timeout is None else self._now_s() + timeout.total_seconds()
         stored = await self._journal.record(step, lambda: {"secret": token_hex(16), "until": until_s})
-        token = Token(self._place, step, stored["secret"])
+        token = Token(self._address, step, stored["secret"])
 
         immediate_answer = await self._journal.record(f"{step} asked", partial(ask, token.encode()))
         if immediate_answer is not None:

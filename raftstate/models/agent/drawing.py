@@ -119,9 +119,9 @@ def _width(lines: Sequence[str], font_px: float) -> float:
 
 def _port(node: Box, side: list[Box], toward: Box) -> float:
     """Return where an edge meets a node. The edges of one side keep their order, and some distance."""
-    place = sorted(side, key=lambda box: box.x).index(toward)
+    position = sorted(side, key=lambda box: box.x).index(toward)
     step = min(3.5 * _PORT_PX, (node.width - _PORT_PX) / len(side))
-    return node.x + (place - (len(side) - 1) / 2) * step
+    return node.x + (position - (len(side) - 1) / 2) * step
 
 
 def _edge(route: Route) -> Iterator[str]:

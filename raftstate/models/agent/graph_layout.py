@@ -31,7 +31,7 @@ class TooLargeError(Exception):
 
 @dataclass(eq=False)
 class Box:
-    """A node, a label, or a place where an edge passes. `x`, `y`: its centre. `room`: its layer's height."""
+    """A node, a label, or a point where an edge passes. `x`, `y`: its centre. `room`: its layer's height."""
 
     width: float
     height: float
@@ -111,10 +111,10 @@ def _ranks(names: Sequence[str], edges: Sequence[Edge]) -> dict[str, int]:
                 seen.add(new)
                 path.append(new)
         order += reversed(finished)
-    places = {name: place for place, name in enumerate(order)}
+    positions = {name: position for position, name in enumerate(order)}
     ranks = dict.fromkeys(names, 0)
     # For each edge, put the node that is later in that order at least one rank below the other.
-    for upper, lower in sorted(sorted(map(places.__getitem__, edge)) for edge in edges):
+    for upper, lower in sorted(sorted(map(positions.__getitem__, edge)) for edge in edges):
         ranks[order[lower]] = max(ranks[order[lower]], ranks[order[upper]] + 1)
     return ranks
 
@@ -126,11 +126,11 @@ def _order_layers(layers: list[list[Box]]) -> list[list[Box]]:
     for sweep in range(_SWEEPS):
         layers = [[*layer] for layer in layers]
         for fixed, layer in pairwise(layers[::-1] if sweep % 2 else layers):
-            places = {box: place / len(fixed) for place, box in enumerate(fixed)}
+            positions = {box: position / len(fixed) for position, box in enumerate(fixed)}
             wanted = {}
             for at, box in enumerate(layer):
                 neighbours = box.below if sweep % 2 else box.above
-                wanted[box] = fmean([places[each] for each in neighbours] or [at / len(layer)])
+                wanted[box] = fmean([positions[each] for each in neighbours] or [at / len(layer)])
             layer.sort(key=wanted.__getitem__)
         crossings = sum(_count_crossings(*pair) for pair in pairwise(layers))
         if fewest is None or crossings < fewest:
@@ -140,14 +140,14 @@ def _order_layers(layers: list[list[Box]]) -> list[list[Box]]:
 
 
 def _count_crossings(upper: list[Box], lower: list[Box]) -> int:
-    places = {box: place for place, box in enumerate(lower)}
-    ends = [place for box in upper for place in sorted(places[each] for each in box.below)]
+    positions = {box: position for position, box in enumerate(lower)}
+    ends = [position for box in upper for position in sorted(positions[each] for each in box.below)]
     crossings = 0
     earlier: list[int] = []
     for end in ends:
-        place = bisect_right(earlier, end)
-        earlier.insert(place, end)
-        crossings += len(earlier) - 1 - place
+        position = bisect_right(earlier, end)
+        earlier.insert(position, end)
+        crossings += len(earlier) - 1 - position
     return crossings
 
 
@@ -199,7 +199,7 @@ def _position_layers(layers: list[list[Box]]) -> None:
 
 
 def _spread(layer: list[Box], wanted: list[float]) -> None:
-    """Put boxes as near to these places as their order and widths allow. Those that touch move as a group."""
+    """Put boxes as near to these positions as their order and widths allow. Touching ones move together."""
     offsets = [0.0]
     for one, other in pairwise(layer):
         offsets.append(offsets[-1] + _min_distance(one, other))

@@ -107,7 +107,7 @@ class Transition(AppendResult, frozen=True):
     """An entry in an agent's history: an event that it accepted or refused.
 
     Attributes:
-        position: its place in the history, from 1.
+        position: its number in the history, from 1.
         event: the event's name.
         source: the state before. None: no program had declared the agent yet.
         target: the state after. If the event was refused, that is `source`.
@@ -238,8 +238,8 @@ class AgentRows(Records[AgentRecord]):
 
     def log(self, name: str) -> Log:
         """Return an agent's history. Raises InvalidArgumentError for a bad name."""
-        place = ("agent", "history", id_component(name, "agent", "name"))
-        return Log(self._store, place, what=f"the history of agent {name!r}", unit="event")
+        prefix = ("agent", "history", id_component(name, "agent", "name"))
+        return Log(self._store, prefix, what=f"the history of agent {name!r}", unit="event")
 
     def living(
         self, owner: str | None, state: str | None, idle_ms: int | None, timeout: Timeout

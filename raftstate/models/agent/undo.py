@@ -1,4 +1,4 @@
-"""Finds the place in an agent's history to which `back` leads."""
+"""Finds the position in an agent's history to which `back` leads."""
 
 from __future__ import annotations
 

@@ -74,7 +74,7 @@ class Claim:
     Args:
         store: the store that holds it.
         key: the key of its row.
-        what: the name of the claimed thing, for messages.
+        what: the name of the claimed object, for messages.
         ttl_s: how long the claim survives an owner that has died or lost its connection, in seconds.
     """
 

@@ -73,20 +73,20 @@ class Selection(NamedTuple):
 
     @property
     def needs_times(self) -> bool:
-        """Whether it looks at the times of things."""
+        """Whether it looks at the times of objects."""
         return self.newest_first or not self.period.is_open
 
-    async def among(self, things: AsyncIterator[tuple[T, datetime | None]]) -> AsyncIterator[T]:
-        """Yield the selected things. Each comes with its time; None: it has none. Sorting reads them all."""
+    async def among(self, objects: AsyncIterator[tuple[T, datetime | None]]) -> AsyncIterator[T]:
+        """Yield the selected objects. Each comes with its time; None: it has none. Sorting reads them all."""
         found: list[tuple[T, datetime]] = []
-        async for thing, at in things:
+        async for obj, at in objects:
             if self.period.is_open or (at is not None and self.period.has(at)):
                 if self.newest_first:
-                    found.append((thing, at or _EPOCH))
+                    found.append((obj, at or _EPOCH))
                 else:
-                    yield thing
-        for thing, _ in sorted(found, key=lambda each: each[1], reverse=True):
-            yield thing
+                    yield obj
+        for obj, _ in sorted(found, key=lambda each: each[1], reverse=True):
+            yield obj
 
 
 ALL = Selection()

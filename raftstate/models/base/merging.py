@@ -5,8 +5,8 @@ one, and the result is the same as committing them one after the other, except t
 revision. If the store refuses the shared transaction, each change is tried alone. So no change fails because
 of another.
 
-With merged reads, the code that reads one thing serves a whole page of a list, too. If it runs for all things
-at once, the page takes only as many requests as one thing does.
+With merged reads, the code that reads one object serves a whole page of a list, too. If it runs for all
+objects at once, the page takes only as many requests as one object does.
 """
 
 from __future__ import annotations

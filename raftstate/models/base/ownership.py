@@ -1,9 +1,9 @@
 """Assigns an owner to a model's rows, so that a client with keys encrypts them under that owner's key.
 
-A *thing* is one object of a model, such as a workflow or a conversation. All its rows have the same owner, so
-a forget removes all of it or none of it. A program that names no owner can therefore learn it from any row.
-Each write compares that row, or checks that the thing has no rows yet. So nobody adds a row to another
-owner's thing, even in a race.
+All rows of an object, such as a workflow or a conversation, have the same owner,
+so a forget removes all of it or none of it. A program that names no owner can therefore learn it from any
+row. Each write compares that row, or checks that the object has no rows yet. So nobody adds a row to another
+owner's object, even in a race.
 
 An `OwnedStore` stays bound to the first owner's key that it sees, and its writes are refused after a forget.
 Otherwise a worker that is still running would store the forgotten data again from its memory.
@@ -33,10 +33,10 @@ from raftstate.protocol.sealed import checked_owner, owner_needs_keys
 from raftstate.protocol.types import RangeResult, TxnResult
 
 Named = Callable[[Row], str | None]
-"""Returns the owner that a thing's row names in its value."""
+"""Returns the owner that an object's row names in its value."""
 Prefix = tuple[Element, ...]
 
-_THINGS_KEPT = 10_000
+_OBJECTS_KEPT = 10_000
 
 
 def owned(
@@ -50,18 +50,18 @@ def owned(
     follows: bool = False,
     keeps_owner: bool = False,
 ) -> Store:
-    """Return the store through which a thing is written.
+    """Return the store through which an object is written.
 
     Args:
         store: the store that holds it.
-        span: [start, end) of rows of which the thing has some while it exists; or the key of one such row.
-        owner: the owner of a new thing. A write to another owner's thing raises `InvalidArgumentError`.
-        what: the thing's name in messages.
+        span: [start, end) of rows of which the object has some while it exists; or the key of one such row.
+        owner: the owner of a new object. A write to another owner's object raises `InvalidArgumentError`.
+        what: the object's name in messages.
         named: for a model that has owners also without keys, and stores their names.
-        has_expired: for a model whose writes replace the row of an expired thing. That row names no owner.
+        has_expired: for a model whose writes replace the row of an expired object. That row names no owner.
         follows: don't stay bound to an owner's key. This is for callers that only clean up.
-        keeps_owner: with `named`: a thing that is made again gets the owner that it had. Without `named`, it
-            always does.
+        keeps_owner: with `named`: an object that is made again gets the owner that it had. Without `named`,
+            it always does.
     """
     encryption = store.encryption
     if encryption is None:
@@ -75,7 +75,7 @@ def owned(
 
 
 def check_owner(what: str, owner: str | None, given: str | None) -> None:
-    """Raise InvalidArgumentError if a program has named an owner, and a thing has another, or none."""
+    """Raise InvalidArgumentError if a program has named an owner, and an object has another, or none."""
     if given not in (None, owner):
         actual = "nobody" if owner is None else f"{owner!r:.80}"
         raise InvalidArgumentError(
@@ -86,12 +86,12 @@ def check_owner(what: str, owner: str | None, given: str | None) -> None:
 
 
 def is_anothers(owner: str | None, given: str | None) -> bool:
-    """Return whether a program has named an owner, and a thing has another one."""
+    """Return whether a program has named an owner, and an object has another one."""
     return bool(owner) and given not in (None, owner)
 
 
 def refuse_another(what: str, owner: str | None, given: str | None) -> None:
-    """Raise as `check_owner`, but let a thing without an owner pass."""
+    """Raise as `check_owner`, but let an object without an owner pass."""
     if is_anothers(owner, given):
         check_owner(what, owner, given)
 
@@ -110,25 +110,25 @@ def unowned(store: Store) -> Store:
 
 
 async def has_same_owner(store: Store, row: Row, timeout: Timeout) -> bool:
-    """Return whether a row has the owner that the next write of a thing would get."""
+    """Return whether a row has the owner that the next write of an object would get."""
     return not isinstance(store, OwnedStore) or row.owner == (await store.owner(timeout) or None)
 
 
 async def owner_of(store: Store, timeout: Timeout) -> str | None:
-    """Return the name of the owner under whose key the next write of a thing goes; None: under nobody's."""
+    """Return the name of the owner under whose key the next write of an object goes; None: under nobody's."""
     owner = await store.owner(timeout) if isinstance(store, OwnedStore) else None
     return str(owner) if owner else None
 
 
 async def hash_key(store: Store) -> bytes:
-    """Return a key for hashing the texts of a thing; empty: they are written in clear."""
+    """Return a key for hashing the texts of an object; empty: they are written in clear."""
     if not isinstance(store, OwnedStore) or (owner := await store.owner(None)) is None:
         return b""
     return await store.encryption.hash_key(owner, None)
 
 
 async def with_owner(store: Store, change: Change, timeout: Timeout) -> Change:
-    """Add a thing's owner to a change, so that it can be committed through any store, with other changes."""
+    """Add an object's owner to a change, so that any store can commit it, with other changes."""
     return await store.with_owner(change, timeout) if isinstance(store, OwnedStore) else change
 
 
@@ -171,7 +171,7 @@ class _Rules(NamedTuple):
 
 
 class OwnedStore(MiddlewareStore):
-    """The store of one thing; see `owned`. It leaves alone the puts that have an owner."""
+    """The store of one object; see `owned`. It leaves alone the puts that have an owner."""
 
     def __init__(
         self, store: Store, encryption: Encryption, start: bytes, end: bytes, given: str | None, rules: _Rules
@@ -179,7 +179,7 @@ class OwnedStore(MiddlewareStore):
         super().__init__(store, self.commit)
         self.encryption: Encryption = encryption
         self._start = start
-        """The start of the thing's range of keys."""
+        """The start of the object's range of keys."""
         self._end = end
         """The end of that range. Without it, the range is the single key `_start`."""
         self.given = given
@@ -188,10 +188,10 @@ class OwnedStore(MiddlewareStore):
         """The `Owner` of the rows read or written so far; empty: the store itself; None: no rows yet."""
         self._is_loaded = False
         self._anchor: tuple[bytes, int] | None = None
-        """The key and the create revision of the row that writes compare; None: the thing has no row."""
+        """The key and the create revision of the row that writes compare; None: the object has no row."""
         self._exists = False
         self._stored_owner: str | None = None
-        """The owner of the thing, as last read."""
+        """The owner of the object, as last read."""
 
     @override
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
@@ -233,7 +233,7 @@ class OwnedStore(MiddlewareStore):
         self._remember(row)
 
     def _remember(self, row: Row | None) -> None:
-        """Make this the row that writes compare, and take the owner from it. None: the thing has no row."""
+        """Make this the row that writes compare, and take the owner from it. None: the object has no row."""
         rules = self._rules
         self._is_loaded = True
         self._anchor = None if row is None else (row.key, row.create_revision)
@@ -260,7 +260,7 @@ class OwnedStore(MiddlewareStore):
             await self.encryption.owner(self._bound_owner, timeout)  # raises after a forget
         check_owner(self._rules.what, name, self.given)
         owner = await self.encryption.owner(name, timeout)
-        if self._anchor != anchor:  # another task has read the thing meanwhile, so the owner may differ
+        if self._anchor != anchor:  # another task has read the object meanwhile, so the owner may differ
             return await self.owner(timeout)
         self._bound_owner = None if self._rules.follows else owner
         return owner
@@ -271,7 +271,7 @@ class OwnedStore(MiddlewareStore):
         self._remember(page.kvs[0] if page.kvs else None)
 
     async def with_owner(self, change: Change, timeout: Timeout) -> Change:
-        """Return a change whose puts have the thing's owner. It is refused if the owner changes."""
+        """Return a change whose puts have the object's owner. It is refused if the owner changes."""
         if not any(type(each) is Put and each.owner is None for each in change.operations):
             return change
         owner = await self.owner(timeout)
@@ -285,7 +285,7 @@ class OwnedStore(MiddlewareStore):
         return Change((same_owner,)) + change.owned_by(owner)
 
     async def commit(self, change: Change, otherwise: Sequence[Any], timeout: Timeout) -> Committed:
-        """Commit a change of the thing; see `middleware.Middleware`."""
+        """Commit a change of the object; see `middleware.Middleware`."""
         while True:
             sent = await self.with_owner(change, timeout)
             if sent is change:
@@ -317,12 +317,12 @@ class OwnedStore(MiddlewareStore):
                 self._stored_owner = each.owner or None
 
 
-class OwnedThings:
-    """Caches the stores of recently used things, so that each stays bound to its owner's key.
+class OwnedObjects:
+    """Caches the stores of recently used objects, so that each stays bound to its owner's key.
 
     Args:
         store: the store that holds them.
-        what: the name of such a thing in messages.
+        what: the name of such an object in messages.
     """
 
     def __init__(self, store: Store, what: str) -> None:
@@ -331,19 +331,19 @@ class OwnedThings:
         self._recent: OrderedDict[tuple[Prefix, str | None], Store] = OrderedDict()
 
     def new(self, prefix: Prefix, owner: str | None) -> Store:
-        """Return a store for the thing whose keys have this prefix. It is not bound to a key yet."""
+        """Return a store for the object whose keys have this prefix. It is not bound to a key yet."""
         return owned(self._store, prefix_range(prefix), owner, what=f"{self._what} {prefix[-1]!r:.80}")
 
     def of(self, prefix: Prefix, owner: str | None) -> Store:
-        """Return the kept store of a thing, or else keep a new one."""
+        """Return the kept store of an object, or else keep a new one."""
         return self.keep(prefix, owner, self._recent.get((prefix, owner)))
 
-    def keep(self, prefix: Prefix, owner: str | None, thing: Store | None = None) -> Store:
-        """Keep this store for a thing, and return it. None: a new one, so that the thing may begin anew."""
-        thing = thing or self.new(prefix, owner)
-        if isinstance(thing, OwnedStore):
-            self._recent[prefix, owner] = thing
+    def keep(self, prefix: Prefix, owner: str | None, obj: Store | None = None) -> Store:
+        """Keep this store for an object, and return it. None: a new one, to let the object begin anew."""
+        obj = obj or self.new(prefix, owner)
+        if isinstance(obj, OwnedStore):
+            self._recent[prefix, owner] = obj
             self._recent.move_to_end((prefix, owner))
-            if len(self._recent) > _THINGS_KEPT:
+            if len(self._recent) > _OBJECTS_KEPT:
                 self._recent.popitem(last=False)
-        return thing
+        return obj

@@ -1,9 +1,9 @@
 """Records: one row for each object with an id, such as a job or a web session, and the lists that index them.
 
-    (*place, "record", id)    a record
-    (*place, *row, id)        one for each `row` that the model's function `lists` returns for the record
+    (*prefix, "record", id)    a record
+    (*prefix, *row, id)        one for each `row` that the model's function `lists` returns for the record
 
-`place` is the model's key prefix. A *list* is a secondary index. Its rows are computed from the record, and
+`prefix` is the model's key prefix. A *list* is a secondary index. Its rows are computed from the record, and
 change in the same transaction. So no writer can forget one, and reading a list reads only what it returns.
 
 A record can have a deadline, after which no reader sees it. Its rows stay until somebody clears them: the
@@ -67,7 +67,7 @@ def now_ms() -> int:
 
 
 def earlier_ms(store: Store) -> int:
-    """Return the time by which things expire: `now_ms`, or the store's time if that is far behind it."""
+    """Return the time by which objects expire: `now_ms`, or the store's time if that is far behind it."""
     return min(_both_ms(store))
 
 
@@ -92,11 +92,11 @@ def id_component(id: str, what: str, field: str = "id") -> Element:
 
 
 class Records(Generic[R]):
-    """The records of one type in one place.
+    """The records of one type in one prefix.
 
     Args:
         store: the store that holds them.
-        place: the prefix of all their keys.
+        prefix: the prefix of all their keys.
         kind: their type.
         lists: returns the rows of all lists that a record is in.
         what: the name of a record in messages.
@@ -106,7 +106,7 @@ class Records(Generic[R]):
     def __init__(
         self,
         store: Store,
-        place: tuple[Element, ...],
+        prefix: tuple[Element, ...],
         kind: type[R],
         lists: Callable[[R], Collection[ListRow]],
         *,
@@ -118,19 +118,19 @@ class Records(Generic[R]):
         self._lists = lists
         self._what = what
         self._copied = copied
-        self.move_to(place)
+        self.move_to(prefix)
 
-    def move_to(self, place: tuple[Element, ...]) -> None:
-        """Use another place from now on."""
-        self._place = pack(place)
+    def move_to(self, prefix: tuple[Element, ...]) -> None:
+        """Use another prefix from now on."""
+        self._prefix = pack(prefix)
         self._records = self.key("record")
 
     def key(self, *elements: Element) -> bytes:
-        """Return a key within the place."""
-        return self._place + pack(elements)
+        """Return a key within the prefix."""
+        return self._prefix + pack(elements)
 
     def span(self, *elements: Element) -> tuple[bytes, bytes]:
-        """Return [start, end) for the keys within the place that begin with these elements."""
+        """Return [start, end) for the keys within the prefix that begin with these elements."""
         return span_behind(self.key(*elements))
 
     def due(self) -> tuple[bytes, bytes]:
@@ -138,8 +138,8 @@ class Records(Generic[R]):
         return self.span("until")[0], self.key("until", earlier_ms(self._store) + 1)
 
     def elements(self, key: bytes) -> tuple[Element, ...]:
-        """Return the elements of a key within the place. This is the inverse of `key`."""
-        return unpack(key[len(self._place) :])
+        """Return the elements of a key within the prefix. This is the inverse of `key`."""
+        return unpack(key[len(self._prefix) :])
 
     def key_of(self, id: str) -> bytes:
         """Return the key of a record. Raises InvalidArgumentError."""

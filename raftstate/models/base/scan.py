@@ -79,13 +79,13 @@ async def scan_pages(
 
 
 class ListReader:
-    """Reads the rows of lists at the `revision` of its first read, so that a listing shows each thing once.
+    """Reads the rows of lists at the `revision` of its first read, so that a listing shows each object once.
 
-    A write can move a thing's row within a list, or to another list. If each page had its own revision, the
+    A write can move an object's row within a list, or to another list. If each page had its own revision, the
     row could pass the reader. If the revision is compacted, the reader goes on at the newest.
 
-    The rows only decide which things a listing looks at, and in which order. It reads the things as they are
-    now, and filters those. So a slow caller gets nothing that was deleted long ago, and no old status.
+    The rows only decide which objects a listing looks at, and in which order. It reads the objects as they
+    are now, and filters those. So a slow caller gets nothing that was deleted long ago, and no old status.
 
     Within `together`, it also sees what the function has written since. `timeout` is for each request.
     """

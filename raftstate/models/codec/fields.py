@@ -127,14 +127,14 @@ class _Layout(NamedTuple):
     """The saved form of a class's instances.
 
     `names`: the fields' names by their keys. `required`: the keys that must be there. `are_names_keys`:
-    whether names and keys are the same. `places`: the key of each place in a list; None: it is a dict. `tag`:
-    its key and value.
+    whether names and keys are the same. `positions`: the key of each position in a list; None: it is a dict.
+    `tag`: its key and value.
     """
 
     names: dict[Any, str]
     required: frozenset[str]
     are_names_keys: bool
-    places: list[str] | None
+    positions: list[str] | None
     tag: tuple[str, object] | None
 
 
@@ -142,14 +142,14 @@ class _Layout(NamedTuple):
 def _layout_of(kind: Any) -> _Layout:
     names = {field.key: field.name for field in fields_of(kind)}
     required = frozenset(field.key for field in fields_of(kind) if field.is_required)
-    places = None
+    positions = None
     tag = None
     if issubclass(kind, msgspec.Struct):
         config = kind.__struct_config__
         tag = None if config.tag is None else (config.tag_field or "type", config.tag)
         if config.array_like:
-            places = [*(() if tag is None else (tag[0],)), *names]
-    return _Layout(names, required, all(key == name for key, name in names.items()), places, tag)
+            positions = [*(() if tag is None else (tag[0],)), *names]
+    return _Layout(names, required, all(key == name for key, name in names.items()), positions, tag)
 
 
 def saved_fields(kind: Any, saved: Any) -> dict[str, Any]:
@@ -159,13 +159,13 @@ def saved_fields(kind: Any, saved: Any) -> dict[str, Any]:
         ValidationError: this is not the saved form of such a record, or has a field that the class lacks.
     """
     layout = _layout_of(kind)
-    if not isinstance(saved, dict if layout.places is None else list):
+    if not isinstance(saved, dict if layout.positions is None else list):
         names = {dict: "object", list: "array", type(None): "null"}
         got = names.get(type(saved), type(saved).__name__)
-        raise msgspec.ValidationError(f"Expected `{'array' if layout.places else 'object'}`, got `{got}`")
-    if layout.places is not None:
-        places: list[Any] = [*layout.places, *range(len(layout.places), len(saved))]
-        saved = dict(zip(places, saved, strict=False))
+        raise msgspec.ValidationError(f"Expected `{'array' if layout.positions else 'object'}`, got `{got}`")
+    if layout.positions is not None:
+        positions: list[Any] = [*layout.positions, *range(len(layout.positions), len(saved))]
+        saved = dict(zip(positions, saved, strict=False))
     if layout.tag is not None:
         key, tag = layout.tag
         if saved.get(key) != tag:

@@ -106,12 +106,12 @@ def _form_of_class(hint: Any, kind: Any, in_model: bool) -> Form:
         fields = {key: each.hint for key, each in hints_of(hint).items()}
         return form._replace(kind=dict, stored="object", fields=fields, required=required_keys(kind))
     if is_named_tuple(kind):
-        places = dict(enumerate(each.hint for each in hints_of(hint).values()))
-        required = frozenset(range(len(places) - len(kind._field_defaults)))
-        return form._replace(stored="array", fields=places, required=required)
+        positions = dict(enumerate(each.hint for each in hints_of(hint).values()))
+        required = frozenset(range(len(positions) - len(kind._field_defaults)))
+        return form._replace(stored="array", fields=positions, required=required)
     if kind is tuple and (hint == tuple[()] or (args and args[-1] is not ...)):
-        places = dict(enumerate(args))
-        return form._replace(stored="array", fields=places, required=frozenset(places))
+        positions = dict(enumerate(args))
+        return form._replace(stored="array", fields=positions, required=frozenset(positions))
     if kind in _ARRAYS or kind is deque:
         return form._replace(kind=_ARRAYS.get(kind, kind), stored="array", item=args[0] if args else Any)
     if kind in (abc.Mapping, abc.MutableMapping) or issubclass(kind, dict):
@@ -133,8 +133,8 @@ def _form_of_record(form: Form) -> Form:
         required |= {config.tag_field}
     if config is None or not config.array_like:
         return form._replace(stored="object", fields=fields, required=required)
-    places = dict(enumerate(fields.values()))
-    return form._replace(stored="array", fields=places, required=frozenset(range(len(required))))
+    positions = dict(enumerate(fields.values()))
+    return form._replace(stored="array", fields=positions, required=frozenset(range(len(required))))
 
 
 def _forms_of_model(kind: Any) -> list[Form]:

@@ -51,9 +51,9 @@ class JsonValues:
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise InvalidArgumentError(f"{what} is not JSON: {error}") from None
         value = self._shape.convert(plain, what)
-        place = _wrong_int(value, self._hint)
-        if place is not None:
-            raise InvalidArgumentError(f"{what} has a number or a bool that is not an int - at `${place}`")
+        path = _wrong_int(value, self._hint)
+        if path is not None:
+            raise InvalidArgumentError(f"{what} has a number or a bool that is not an int - at `${path}`")
         return value
 
     def is_frozen(self, value: object) -> bool:
@@ -87,14 +87,14 @@ def _wrong_int(value: Any, hint: Any) -> str | None:
         members = members_of(hint)
         return "" if int in members and all(each in (int, str, type(None)) for each in members) else None
     for name, part, its_hint in () if kind in DIRECT else _parts(value, hint):
-        place = _wrong_int(part, its_hint)
-        if place is not None:
-            return name + place
+        path = _wrong_int(part, its_hint)
+        if path is not None:
+            return name + path
     return None
 
 
 def _parts(value: Any, hint: Any) -> Iterator[tuple[str, object, Any]]:
-    """Yield the place, the value and the type of each part. Pydantic's models check their own."""
+    """Yield the path, the value and the type of each part. Pydantic's models check their own."""
     members = [each for each in members_of(hint) if each is not type(None)]
     if has_fields(type(value)):
         members = [each for each in members if (get_origin(each) or each) is type(value)]

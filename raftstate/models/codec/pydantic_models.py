@@ -264,21 +264,21 @@ def _new_row(kind: Any, stored: dict[str, Any]) -> Any:
     return row
 
 
-def _without_keys(saved: Any, places: set[tuple[Any, ...]], here: tuple[Any, ...] = ()) -> Any:
-    """Return a copy of saved data without the keys at these places."""
+def _without_keys(saved: Any, paths: set[tuple[Any, ...]], here: tuple[Any, ...] = ()) -> Any:
+    """Return a copy of saved data without the keys at these paths."""
     if isinstance(saved, list):
-        return [_without_keys(part, places, (*here, place)) for place, part in enumerate(saved)]
+        return [_without_keys(part, paths, (*here, path)) for path, part in enumerate(saved)]
     if isinstance(saved, dict):
-        keys = [key for key in saved if (*here, key) not in places]
-        return {key: _without_keys(saved[key], places, (*here, key)) for key in keys}
+        keys = [key for key in saved if (*here, key) not in paths]
+        return {key: _without_keys(saved[key], paths, (*here, key)) for key in keys}
     return saved
 
 
-def _is_none(value: Any, place: tuple[Any, ...]) -> bool:
-    """Return whether this place is the field of a model, and holds None."""
-    for key in place[:-1]:
+def _is_none(value: Any, path: tuple[Any, ...]) -> bool:
+    """Return whether this path is the field of a model, and holds None."""
+    for key in path[:-1]:
         value = value[key] if isinstance(value, list | tuple) and isinstance(key, int) else _part(value, key)
-    return is_model(value) and vars(value).get(place[-1], ...) is None
+    return is_model(value) and vars(value).get(path[-1], ...) is None
 
 
 def restore_valid_model(kind: Any, data: dict[str, Any], stored: dict[str, Any]) -> Any:

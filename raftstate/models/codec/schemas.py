@@ -129,12 +129,12 @@ def from_json(data: Any, hint: Any) -> Any:
         with suppress(msgspec.ValidationError):
             return msgspec.to_builtins(from_text(data, hint))
     if isinstance(data, list) and (is_named_tuple(kind) or is_record_class(kind)):
-        places = [each.hint for each in hints_of(hint).values()]
+        positions = [each.hint for each in hints_of(hint).values()]
         tags = [Any] if getattr(getattr(kind, "__struct_config__", None), "tag", None) is not None else []
-        return [*map(from_json, data, chain(tags, places, repeat(Any)))]
+        return [*map(from_json, data, chain(tags, positions, repeat(Any)))]
     if isinstance(data, list) and args:
         is_fixed = origin is tuple and args[-1] is not ... and len(args) == len(data)
-        return [from_json(each, args[place if is_fixed else 0]) for place, each in enumerate(data)]
+        return [from_json(each, args[position if is_fixed else 0]) for position, each in enumerate(data)]
     if isinstance(data, dict) and is_typed_dict(kind):
         hints = {name: each.hint for name, each in hints_of(hint).items()}
     elif isinstance(data, dict) and is_record_class(kind):

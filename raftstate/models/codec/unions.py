@@ -24,39 +24,39 @@ from raftstate.models.codec.typed import AmbiguousError, has_fields, has_tag, hi
 
 def with_marks(note: Note, hint: Any) -> Note:
     """Return the note of a value of this type, with a mark on each member of a union."""
-    return _marked(note, _place_of(hint))
+    return _marked(note, _position_of(hint))
 
 
 def check_members(saved: object, hint: Any) -> None:
     """Raise AmbiguousError if a member of a union in a saved value would come back as another class."""
     if type(saved) is Noted and has_part(saved.note, _is_marked):
-        _check(saved.note, _place_of(hint))
+        _check(saved.note, _position_of(hint))
 
 
 def _is_marked(note: Note) -> bool:
     return IN_UNION in note.detail
 
 
-def _marked(note: Note, place: _Place) -> Note:
+def _marked(note: Note, position: _Position) -> Note:
     if note.parts:
-        parts = {key: _marked(part, place.part(note.name, key)) for key, part in note.parts.items()}
+        parts = {key: _marked(part, position.part(note.name, key)) for key, part in note.parts.items()}
         note = Note(note.name, parts, note.detail)
-    return Note(note.name, note.parts, [*note.detail, IN_UNION]) if note.name in place.untagged else note
+    return Note(note.name, note.parts, [*note.detail, IN_UNION]) if note.name in position.untagged else note
 
 
-def _check(note: Note, place: _Place) -> None:
-    if _is_marked(note) and place.classes and note.name not in place.classes:
+def _check(note: Note, position: _Position) -> None:
+    if _is_marked(note) and position.classes and note.name not in position.classes:
         raise AmbiguousError(f"it was a `{note.name}`. Keep a class of that name in the union")
     for key, part in note.parts.items():
-        _check(part, place.part(note.name, key))
+        _check(part, position.part(note.name, key))
 
 
-class _Place:
+class _Position:
     """All types that one part of a value may have. Its own parts come on use: a type may contain itself."""
 
     def __init__(self, hints: list[Any]) -> None:
         self._members = [member for hint in hints for member in _bare_members(hint)]
-        self._parts: dict[str | None, tuple[dict[Any, _Place], _Place]] = {}
+        self._parts: dict[str | None, tuple[dict[Any, _Position], _Position]] = {}
         kinds = (get_origin(each) or each for each in self._members)
         self.classes = {bare_name(it): it for it in kinds if isinstance(it, enum.EnumType) or has_fields(it)}
 
@@ -68,8 +68,8 @@ class _Place:
             return set()
         return {name for name, kind in self.classes.items() if not _is_tagged(kind, kinds)}
 
-    def part(self, name: str, key: object) -> _Place:
-        """Return the place of a part. `name`, `key`: the name in the value's note, and the part's key."""
+    def part(self, name: str, key: object) -> _Position:
+        """Return the position of a part. `name`, `key`: the name in the value's note, and the part's key."""
         known = name if name in self.classes else None
         if known not in self._parts:
             self._parts[known] = _parts_of([it for it in self._members if known in (None, bare_name(it))])
@@ -89,8 +89,8 @@ def _is_of_sdk(kind: Any) -> bool:
     return is_model_class(kind) and is_sdk_class(kind)
 
 
-def _parts_of(members: list[Any]) -> tuple[dict[Any, _Place], _Place]:
-    """Return the places of the fields of these types by their keys, and that of any other part."""
+def _parts_of(members: list[Any]) -> tuple[dict[Any, _Position], _Position]:
+    """Return the positions of the fields of these types by their keys, and that of any other part."""
     fields = defaultdict[Any, list[Any]](list)
     items = []
     for member in members:
@@ -107,7 +107,7 @@ def _parts_of(members: list[Any]) -> tuple[dict[Any, _Place], _Place]:
             for key, hint in found.items():
                 fields[key].append(hint)
                 fields[None].append(hint)  # the key of a note that all parts share
-    return {key: _Place(hints + items) for key, hints in fields.items()}, _Place(items)
+    return {key: _Position(hints + items) for key, hints in fields.items()}, _Position(items)
 
 
 def _bare_members(hint: Any) -> list[Any]:
@@ -118,14 +118,14 @@ def _bare_members(hint: Any) -> list[Any]:
     ]
 
 
-def _place_of(hint: Any) -> _Place:
+def _position_of(hint: Any) -> _Position:
     try:
         hash(hint)
     except TypeError:  # as `Annotated[int, []]`
-        return _Place([hint])
-    return _known_place(hint)
+        return _Position([hint])
+    return _known_position(hint)
 
 
 @lru_cache(maxsize=1_024)
-def _known_place(hint: Any) -> _Place:
-    return _Place([hint])
+def _known_position(hint: Any) -> _Position:
+    return _Position([hint])

@@ -21,7 +21,7 @@ NOTES = "conversation notes"
 INDEX_ROWS = "conversation card"
 OWNED = "conversation of"
 RECENT = "conversation recent"
-OWN_PLACES = (LOG, INDEX_ROWS, PENDING, NOTES)
+OWN_PREFIXES = (LOG, INDEX_ROWS, PENDING, NOTES)
 """How the keys of a conversation's own rows begin. The other rows only list it."""
 NAME_BYTES_MAX = 100
 """In keys, a longer name, owner or id is replaced by its hash. So two of them fit into a key, even if they

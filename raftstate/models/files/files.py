@@ -39,7 +39,7 @@ from raftstate.models.base.scan import get_with_revision, scan
 from raftstate.models.base.store import Row, Store, Timeout, compare_clocks, is_moving, refuse_missing_keys
 from raftstate.protocol.operations import Delete
 
-_PLACE = ("file",)
+_PREFIX = ("file",)
 _LISTED_BYTES = 150
 """Files are sorted by this many bytes of their names. That fits into a key beside the name's own component,
 even if all are zero bytes, which take twice the room.
@@ -133,8 +133,8 @@ class Files:
         self._owner = plain_owner(owner)
         self._store = store
         self.timeout = timeout
-        self.heads = _Heads(store, _PLACE, FileRecord, partial(_lists, store), what="file")
-        self.chunks = Chunks(store, _PLACE)
+        self.heads = _Heads(store, _PREFIX, FileRecord, partial(_lists, store), what="file")
+        self.chunks = Chunks(store, _PREFIX)
 
     def key(self, name: str) -> bytes:
         """Return the key of a file's head. Raises InvalidArgumentError if the name is invalid."""

@@ -17,9 +17,9 @@ from typing_extensions import override
 from raftstate.models.base.arguments import plain_owner
 from raftstate.models.base.change import Change, commit_all, unmoved
 from raftstate.models.base.filters import MICROSECOND, microseconds
+from raftstate.models.base.index.indexed import Indexed
 from raftstate.models.base.index.lists import Index
 from raftstate.models.base.index.rows import IndexEntry
-from raftstate.models.base.index.things import Indexed
 from raftstate.models.base.ownership import unowned
 from raftstate.models.base.scan import DELETED_KEYS_MAX, read_keys, scan
 from raftstate.models.base.store import Store, Timeout
@@ -50,7 +50,7 @@ class ThreadExpiry(Indexed):
     `upkeep` corrects.
     """
 
-    PLACE = INDEX
+    PREFIX = INDEX
 
     def __init__(self, store: Store, thread: str) -> None:
         super().__init__(store, (KIND, thread), thread)

@@ -31,8 +31,8 @@ from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.models.maintenance.langgraph_items import namespace_of, value_in
 from raftstate.protocol.operations import Delete, Put
 
-PLACE = "langgraph-newest"
-PREFIX = pack((PLACE,))
+KIND = "langgraph-newest"
+PREFIX = pack((KIND,))
 DEPTH_MAX = 4
 """Namespaces with more parts have no lists of their own. Each list costs a put two operations."""
 _CHECKED_MS = 3_600_000
@@ -77,15 +77,15 @@ def checked_key(namespace: Namespace) -> bytes:
 
 def store_check(namespace: Namespace, checked: Checked) -> Change:
     """Return the change that stores a list's check."""
-    keys = checked_key(namespace), pack((PLACE, "checked", _hash(pack(namespace))))
+    keys = checked_key(namespace), pack((KIND, "checked", _hash(pack(namespace))))
     return Change((), tuple(Put(key, encode_row(checked)) for key in keys))
 
 
 async def delete_checks(store: Store, is_chosen: Callable[[Row], bool], timeout: Timeout) -> None:
     """Delete some of the checks. The next search in such a list checks it again."""
     changes = [
-        Change((), (Delete(row.key), Delete(pack((PLACE, "list", unpack(row.key)[-1], None)))))
-        async for row in scan(store, *prefix_range((PLACE, "checked")), timeout=timeout)
+        Change((), (Delete(row.key), Delete(pack((KIND, "list", unpack(row.key)[-1], None)))))
+        async for row in scan(store, *prefix_range((KIND, "checked")), timeout=timeout)
         if is_chosen(row)
     ]
     await commit_all(store, changes, timeout=timeout)
@@ -149,7 +149,7 @@ def _list_keys(key: bytes, time_us: int) -> list[bytes]:
 
 @lru_cache(maxsize=256)
 def _list_prefix(namespace: Namespace) -> bytes:
-    return pack((PLACE, "list", _hash(pack(namespace))))
+    return pack((KIND, "list", _hash(pack(namespace))))
 
 
 def _list_suffix(key: bytes, time_us: int) -> bytes:

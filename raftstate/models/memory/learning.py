@@ -87,16 +87,16 @@ async def learn(
             f" {chat!r:.80} and {model!r:.80}"
         )
     rows, _, caller = opened
-    place = progress.note_place(chat.name)
+    list_row = progress.note_row(chat.name)
     learned: dict[str, MemoryRecord] = {}
-    note = await _read_or_create_note(opened, chat, place)
+    note = await _read_or_create_note(opened, chat, list_row)
     while note is not None:
         page = await progress.after_note(opened, chat, note)
         if not page:
             break
         shared = await progress.last_shared(opened, chat, page)
         if shared is not None:
-            await caller.step(_swap_note(rows, place, note, progress.note_of(shared)))
+            await caller.step(_swap_note(rows, list_row, note, progress.note_of(shared)))
         else:
             messages, text = _prompt_text(page, await caller.step(progress.read_in_parents(rows, chat.name)))
             answer = _Answer(messages, [], [], await caller.step(rows.value_at("cleared")))
@@ -105,33 +105,35 @@ async def learn(
                 facts = facts_in(await caller.call("model", model, _prompt(rows.owner, known, text)))
                 lessons = await _make_lessons(opened, facts, known, keep_ms)
                 answer = answer._replace(lessons=lessons, known=known)
-            learned |= {each.id: each for each in await caller.step(_store_answer(rows, answer, place, note))}
+            learned |= {
+                each.id: each for each in await caller.step(_store_answer(rows, answer, list_row, note))
+            }
         await caller.step(rows.pin_owner_key())
-        note = await caller.step(rows.value_at(*place))
+        note = await caller.step(rows.value_at(*list_row))
     return [*learned.values()]
 
 
-async def _read_or_create_note(opened: Opened, chat: Chat, place: ListRow) -> bytes | None:
+async def _read_or_create_note(opened: Opened, chat: Chat, list_row: ListRow) -> bytes | None:
     """Return a conversation's note; None: there is nothing to learn. The first call stores a blank one, so
     that a missing note later means that the owner was forgotten.
     """
     rows, _, caller = opened
     await caller.step(rows.pin_owner_key())
-    note = await caller.step(rows.value_at(*place))
+    note = await caller.step(rows.value_at(*list_row))
     if note is not None or not await progress.after_note(opened, chat, None):
         return note
     blank = progress.blank_note()
-    await caller.step(_swap_note(rows, place, None, blank))
+    await caller.step(_swap_note(rows, list_row, None, blank))
     if not await progress.after_note(opened, chat, None):  # forgotten just before; the note names the owner
-        await caller.step(_swap_note(rows, place, blank, None))
+        await caller.step(_swap_note(rows, list_row, blank, None))
         await caller.step(retire(rows))
-    return await caller.step(rows.value_at(*place))
+    return await caller.step(rows.value_at(*list_row))
 
 
-async def _swap_note(rows: MemoryRows, place: ListRow, old: bytes | None, new: bytes | None) -> None:
+async def _swap_note(rows: MemoryRows, list_row: ListRow, old: bytes | None, new: bytes | None) -> None:
     async def swap(draft: Draft) -> None:
-        if await draft.read(rows.key(*place)) == old:
-            draft.write(rows.key(*place), new)
+        if await draft.read(rows.key(*list_row)) == old:
+            draft.write(rows.key(*list_row), new)
 
     await write(rows, swap)
 
@@ -185,8 +187,10 @@ async def _make_lessons(
     ]
 
 
-async def _store_answer(rows: MemoryRows, answer: _Answer, place: ListRow, note: bytes) -> list[MemoryRecord]:
-    """Store an answer, and move the note at `place` on from `note`. Stop if another worker has stored one
+async def _store_answer(
+    rows: MemoryRows, answer: _Answer, list_row: ListRow, note: bytes
+) -> list[MemoryRecord]:
+    """Store an answer, and move the note in `list_row` on from `note`. Stop if another worker has stored one
     for these messages.
     """
     stored: list[MemoryRecord] = []
@@ -194,8 +198,8 @@ async def _store_answer(rows: MemoryRows, answer: _Answer, place: ListRow, note:
 
     async def store_some(draft: Draft) -> tuple[list[MemoryRecord], list[_Lesson]]:
         batch: list[MemoryRecord] = []
-        key = rows.key(*place)
-        batch_key = rows.key(*progress.batch_place(answer.messages[0]))
+        key = rows.key(*list_row)
+        batch_key = rows.key(*progress.batch_row(answer.messages[0]))
         if await draft.read(key) != note or await draft.read(batch_key) is not None:
             return batch, []
         lessons = await _without_deleted(draft, answer, remaining)

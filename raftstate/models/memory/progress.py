@@ -43,7 +43,7 @@ class _Note(msgspec.Struct, array_like=True, frozen=True, tag=1):
     created_at: str
 
 
-def note_place(name: str) -> ListRow:
+def note_row(name: str) -> ListRow:
     """Return the key of a conversation's note, without the owner's prefix."""
     return "learned", id_component(name, "conversation", "name")
 
@@ -58,7 +58,7 @@ def blank_note() -> bytes:
     return encode_row(_Note(1, token_hex(8), ""))
 
 
-def batch_place(first: Message) -> ListRow:
+def batch_row(first: Message) -> ListRow:
     """Return the key of the batch that begins with a message, without the owner's prefix."""
     return "learned", _hash(first)
 
@@ -95,7 +95,7 @@ async def last_shared(opened: Opened, chat: Chat, page: list[Message]) -> Messag
     rows, _, caller = opened
     last = None
     while page:
-        batch = await caller.step(rows.value_at(*batch_place(page[0])))
+        batch = await caller.step(rows.value_at(*batch_row(page[0])))
         if batch is None:
             break
         hashes = decode_row(batch, list[bytes], "a batch of learned messages")
@@ -128,7 +128,7 @@ async def _position_in_parent(rows: MemoryRows, reads_key: bytes) -> int:
         return 0
     label = decode_row(row.value, LogHead, "the parent of a fork").label
     name = decode_row(label, Label, "the name of a conversation").name
-    note = await rows.value_at(*note_place(name))
+    note = await rows.value_at(*note_row(name))
     if note is None:
         return 0
     position = _position_in(note)

@@ -16,8 +16,8 @@
 Each commit compares the head and rewrites it (`writes`). So an owner's commits form a chain, and a
 process that keeps an index learns from one read whether it is up to date (`index`).
 
-The prefix of an owner's keys is called its "place". On an encrypted store, the owner in it is a keyed hash,
-which is known only after `find_place`. The hash of a fact is keyed with the head's `birth`, so it reveals
+On an encrypted store, the owner in the prefix of its keys is a keyed hash,
+which is known only after `find_prefix`. The hash of a fact is keyed with the head's `birth`, so it reveals
 nothing once the owner is forgotten.
 """
 
@@ -127,7 +127,7 @@ class MemoryRows(Records[MemoryRecord]):
         self.owner = plain_owner(owner)
         self.timeout = timeout
         self.is_hashed = False
-        """Whether the place is that of the hashed owner."""
+        """Whether the prefix is that of the hashed owner."""
         self._pinned_owner: str | None = owner if isinstance(owner, Owner) else None
         """The `Owner` whose rows this has read or written; see `base.ownership`."""
 
@@ -136,7 +136,7 @@ class MemoryRows(Records[MemoryRecord]):
         """The key of the head."""
         return self.key("about")
 
-    async def find_place(self) -> None:
+    async def find_prefix(self) -> None:
         """Choose where the rows are. During a move to encryption, they stay until they are copied."""
         if self.store.encryption is None:
             return
@@ -144,21 +144,21 @@ class MemoryRows(Records[MemoryRecord]):
         in_clear = KIND, owner_component(self.owner, KIND)
         is_in_clear = phase == "moving" and await self.read(pack((*in_clear, "about"))) is not None
         if phase != "announced" and not is_in_clear:
-            self.use_hashed_place()
+            self.use_hashed_prefix()
         elif self.is_hashed:
             self.is_hashed = False
             self.move_to(in_clear)
 
-    def use_hashed_place(self) -> None:
-        """Use the place of the owner's hash, if the store is encrypted."""
+    def use_hashed_prefix(self) -> None:
+        """Use the prefix of the owner's hash, if the store is encrypted."""
         component = owner_component(self.owner, KIND, self.store)
         self.is_hashed = component != owner_component(self.owner, KIND)
         self.move_to((KIND, component))
 
     async def head_row(self) -> Row | None:
-        """Find the place, and return the row of the head."""
+        """Find the prefix, and return the row of the head."""
         while True:
-            await self.find_place()
+            await self.find_prefix()
             row = await self.read(self.head_key)
             if row is not None or self.is_hashed or not await is_moving(self.store, self.timeout):
                 if row is None:
@@ -167,10 +167,10 @@ class MemoryRows(Records[MemoryRecord]):
                 return row
 
     async def pin_owner_key(self) -> None:
-        """Find the place, and pin the owner's current encryption key. So data that is read next can't be
+        """Find the prefix, and pin the owner's current encryption key. So data that is read next can't be
         stored after a forget.
         """
-        await self.find_place()
+        await self.find_prefix()
         encryption = self.store.encryption
         if self.is_hashed and encryption is not None:
             self._pinned_owner = await encryption.owner(self._pinned_owner or self.owner, self.timeout)
@@ -185,7 +185,7 @@ class MemoryRows(Records[MemoryRecord]):
 
     @override
     async def get(self, id: str, *, timeout: Timeout = None) -> MemoryRecord | None:
-        await self.find_place()
+        await self.find_prefix()
         record = await super().get(id, timeout=timeout)
         if record is None:
             await refuse_missing_keys(self.store, timeout)
@@ -196,8 +196,8 @@ class MemoryRows(Records[MemoryRecord]):
         return await self.store.get(key, timeout=self.timeout)
 
     async def value_at(self, *elements: Element) -> bytes | None:
-        """Find the place, and return the value of a row in it; None: there is none."""
-        await self.find_place()
+        """Find the prefix, and return the value of a row in it; None: there is none."""
+        await self.find_prefix()
         row = await self.read(self.key(*elements))
         return None if row is None else row.value
 
@@ -232,12 +232,12 @@ class MemoryRows(Records[MemoryRecord]):
 
     def list_of(self, kind: str | None, period: Period) -> tuple[bytes, bytes]:
         """Return the interval that lists the memories of a kind and a period, the newest first."""
-        place: ListRow = ("newest",) if kind is None else ("kind", id_component(kind, KIND, "kind"))
-        return period.span(self.key(*place))
+        prefix: ListRow = ("newest",) if kind is None else ("kind", id_component(kind, KIND, "kind"))
+        return period.span(self.key(*prefix))
 
     async def newest(self, limit: int, kind: str | None, period: Period) -> list[MemoryRecord]:
         """Return the memories that were written last, the newest first."""
-        await self.find_place()
+        await self.find_prefix()
         start, end = self.list_of(kind, period)
         found: dict[str, MemoryRecord] = {}
         reader = ListReader(self.store, self.timeout)

@@ -7,7 +7,7 @@ come from `stored.newest`.
 With a period or a status, another list may have far fewer jobs, but in the wrong order. Then the listing
 reads both by turns, and sorts the other list if that ends first.
 
-A cursor names a job's place in the index, so it stays valid when that job moves on or is deleted.
+A cursor names a job's position in the index, so it stays valid when that job moves on or is deleted.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class Position(NamedTuple):
 _Span = tuple[bytes, bytes]
 _Placed = tuple[Position, Row]
 _Page = list[tuple[Position, JobRecord]]
-_Place = Callable[[JobRecord], Position | None]
+_Position = Callable[[JobRecord], Position | None]
 """Returns a job's position in a listing; None: it has none."""
 
 
@@ -157,11 +157,11 @@ class Listing(NamedTuple):
         if self.selection.newest_first:
             if newest is not None:
                 pages = self._newest(*newest, reader)
-                return self._sorted(spans, _place_by_add, reader, pages) if self.status else pages
-            return self._by_index(index, reader) if index else self._sorted(spans, _place_by_add, reader)
+                return self._sorted(spans, _position_by_add, reader, pages) if self.status else pages
+            return self._by_index(index, reader) if index else self._sorted(spans, _position_by_add, reader)
         pages = self._by_index(index, reader) if index else self._in_order(spans, reader)
-        place: _Place = _place_by_age if index else partial(self._place_by_status, spans)
-        return pages if newest is None else self._sorted([newest], place, reader, pages)
+        position: _Position = _position_by_age if index else partial(self._position_by_status, spans)
+        return pages if newest is None else self._sorted([newest], position, reader, pages)
 
     async def _span_of_newest(self, index: list[ListRow]) -> _Span | None:
         """Return where the jobs of an index are listed newest first, from the cursor on and within the
@@ -228,7 +228,7 @@ class Listing(NamedTuple):
                 jobs = _with_keys(page.kvs, await self.rows.of_page(page, reader))
                 yield [(Position(job.added_ms, number, key[len(prefix) :]), job) for key, job in jobs]
 
-    def _place_by_status(self, spans: list[_Span], job: JobRecord) -> Position | None:
+    def _position_by_status(self, spans: list[_Span], job: JobRecord) -> Position | None:
         """Return the position at which `_in_order` finds a job."""
         key = self.rows.key(*lists_of(job)[0], id_component(job.id, "job"))
         numbers = [number for number, (start, end) in enumerate(spans) if start <= key < end]
@@ -245,7 +245,7 @@ class Listing(NamedTuple):
     async def _sorted(
         self,
         spans: list[_Span],
-        place: _Place,
+        position_of: _Position,
         reader: ListReader,
         ordered: AsyncIterator[_Page] | None = None,
     ) -> AsyncIterator[_Page]:
@@ -267,7 +267,7 @@ class Listing(NamedTuple):
         found: _Page = []
         for part in parts:
             for job in await self.rows.of(part, timeout=self.timeout, read_at=reader.revision):
-                position = place(job)
+                position = position_of(job)
                 if position is not None and self._is_after_cursor(position):
                     found.append((position, job))
         found.sort(key=lambda each: each[0].newest_first if self.selection.newest_first else each[0].in_order)
@@ -338,11 +338,11 @@ class Listing(NamedTuple):
         return position.newest_first > after.newest_first and position.id != after.id
 
 
-def _place_by_add(job: JobRecord) -> Position:
+def _position_by_add(job: JobRecord) -> Position:
     return Position.at(job.added_ms, id_component(job.id, "job"))
 
 
-def _place_by_age(job: JobRecord) -> Position:
+def _position_by_age(job: JobRecord) -> Position:
     return Position.at(job.listed_ms, id_component(job.id, "job"))
 
 

@@ -127,7 +127,7 @@ def _find(items: list[Any], ours: list[Any], at: int, sums: Sums) -> int | None:
         return None  # the session's serializer has changed the list
     if len(items) == len(ours) and _is_alike(items[at], ours[at], sums):
         return at
-    found = [place for place, item in enumerate(items) if _is_alike(item, ours[at], sums)]
+    found = [position for position, item in enumerate(items) if _is_alike(item, ours[at], sums)]
     is_unique = len(found) == 1 == sum(_is_alike(item, ours[at], sums) for item in ours)
     return found[0] if is_unique else None
 

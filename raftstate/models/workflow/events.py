@@ -104,12 +104,12 @@ class AsyncEvents:
         self._rows = rows
         self._now = now
         self._mark_key = pack((*rows.prefix, "events"))
-        place = ("workflow events", rows.prefix[1])
-        self.interval = prefix_range(place)
+        prefix = ("workflow events", rows.prefix[1])
+        self.interval = prefix_range(prefix)
         """[start, end) of the log's keys. Each new event writes in this interval."""
         self._log = Log(
             rows.store,
-            place,
+            prefix,
             what=f"the events of workflow {rows.workflow!r}",
             unit="event",
         )

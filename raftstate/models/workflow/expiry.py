@@ -21,9 +21,9 @@ from raftstate.errors import DataLossError, PermissionDeniedError
 from raftstate.models.base.arguments import plain_owner
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.filters import microseconds
+from raftstate.models.base.index.indexed import Indexed
 from raftstate.models.base.index.lists import Index
 from raftstate.models.base.index.rows import IndexEntry
-from raftstate.models.base.index.things import Indexed
 from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.ownership import owned, owner_of
 from raftstate.models.base.scan import has_keys, has_many
@@ -60,7 +60,7 @@ class WorkflowExpiry(Indexed):
             call asks first.
     """
 
-    PLACE = INDEX
+    PREFIX = INDEX
 
     def __init__(self, store: Store, name: str, keep_ms: int | None = None, owner: str | None = None) -> None:
         super().__init__(store, prefix_of(name), name)

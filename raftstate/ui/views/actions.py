@@ -55,7 +55,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     @property
     def subject(self) -> Subject:
-        """The thing that it changes."""
+        """The object that it changes."""
         raise NotImplementedError
 
     @property
@@ -69,7 +69,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         raise NotImplementedError
 
     def owned_keys(self, _visitor: Visitor, /) -> Span | None:
-        """Return the thing's keys. The first one shows its owner. None: such things have no owners."""
+        """Return the object's keys. The first one shows its owner. None: such objects have no owners."""
         return None
 
     async def variants(self, _visitor: Visitor, /) -> Mapping[str, Mapping[str, str]]:

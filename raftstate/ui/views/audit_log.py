@@ -2,13 +2,13 @@
 
     ("ui note", "record", id)                 a note
     ("ui note", "all", -time, id)             lists all
-    ("ui note", "about", subject, -time, id)  lists those about one thing
+    ("ui note", "about", subject, -time, id)  lists those about one object
 
-A note holds none of a thing's contents, but its reason may speak of a person. So on an encrypted store it has
-the owner of its thing, and `forget` takes it along.
+A note holds none of an object's contents, but its reason may speak of a person. So on an encrypted store it
+has the owner of its object, and `forget` takes it along.
 
 One right covers the keys of all notes, so the store can't filter them. This module leaves out the notes about
-things that the visitor may not read.
+objects that the visitor may not read.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ Outcome = Literal["done", "refused", "unknown"]
 
 
 class Subject(msgspec.Struct, frozen=True):
-    """A thing, by the view that shows it and that view's arguments."""
+    """An object, by the view that shows it and that view's arguments."""
 
     view: str
     arguments: dict[str, str]
@@ -145,17 +145,17 @@ async def noted(
 
 
 async def notes(visitor: Visitor, *, after: After = "", limit: Limit = LIMIT) -> Page[Note]:
-    """List the operators' actions of the last 90 days, the newest first, on things that you may read."""
+    """List the operators' actions of the last 90 days, the newest first, on objects that you may read."""
     return await _page(visitor, _Rows(visitor).span("all"), after, limit)
 
 
 async def notes_about(visitor: Visitor, subject: Subject) -> list[Note]:
-    """Return the newest notes about a thing; none if the visitor may not read notes."""
+    """Return the newest notes about an object; none if the visitor may not read notes."""
     return (await _page(visitor, span_about(visitor, subject), "", LIMIT)).items
 
 
 def span_about(visitor: Visitor, subject: Subject) -> Span:
-    """Return the span of a thing's notes. Each new note writes a key in it."""
+    """Return the span of an object's notes. Each new note writes a key in it."""
     return _Rows(visitor).span("about", subject.component)
 
 
@@ -168,7 +168,7 @@ async def _page(visitor: Visitor, span: Span, after: str, limit: int) -> Page[No
 
 
 def _keys_of(visitor: Visitor, subject: Subject) -> list[Span]:
-    """Return the keys that a visitor must be allowed to read, to see the notes about a thing."""
+    """Return the keys that a visitor must be allowed to read, to see the notes about an object."""
     match subject.view, subject.arguments:
         case "job" | "jobs", {"queue": queue}:
             return [named("queue", queue)]

@@ -103,15 +103,15 @@ async def conversations(
 
 async def _name_in(visitor: Visitor, row: Row) -> str | None:
     """Return the name of the conversation that a row lists; None: it is gone."""
-    place, name, *_ = unpack(row.key)
-    if place == RECENT:
+    prefix, name, *_ = unpack(row.key)
+    if prefix == RECENT:
         return row.value.decode(errors="replace")
     if isinstance(name, str):
         return name
-    whole = await visitor.client.get(row.key if place == PENDING else head_key(name))
+    whole = await visitor.client.get(row.key if prefix == PENDING else head_key(name))
     if whole is None:
         return None
-    label = whole.value if place == PENDING else decode_row(whole.value, LogHead, "a conversation").label
+    label = whole.value if prefix == PENDING else decode_row(whole.value, LogHead, "a conversation").label
     return decode_row(label, Label, "the name of a conversation").name
 
 
@@ -147,7 +147,7 @@ async def conversation(
 def conversation_keys(_visitor: Visitor, arguments: Any) -> list[Span]:
     """Return the keys that change with what `conversation` shows."""
     name = component(arguments.name, "conversation")
-    return [prefix_range((place, name)) for place in (LOG, PENDING, NOTES)]
+    return [prefix_range((prefix, name)) for prefix in (LOG, PENDING, NOTES)]
 
 
 def grown(view: Conversation, event: WatchEvent) -> Conversation | None:

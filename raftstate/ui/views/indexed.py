@@ -19,10 +19,10 @@ from raftstate.ui.views.lists import Page
 T = TypeVar("T")
 
 _STALE_MS = 60_000
-"""How late a list of a large store may see a thing that was written without its index entry."""
+"""How late a list of a large store may see an object that was written without its index entry."""
 
 Shown = Callable[[str, IndexEntry | None], Awaitable[T | None]]
-"""Takes a thing's name, and its entry if that can be trusted. Returns None for what is left out."""
+"""Takes an object's name, and its entry if that can be trusted. Returns None for what is left out."""
 
 
 async def page(
@@ -35,9 +35,9 @@ async def page(
     after: str,
     limit: int,
 ) -> Page[T]:
-    """Return a page of some lists of an index, one list after the other. Each thing appears once.
+    """Return a page of some lists of an index, one list after the other. Each object appears once.
 
-    Without `listed`, or if the visitor may not read the index, it is a page of the things in `by_name`.
+    Without `listed`, or if the visitor may not read the index, it is a page of the objects in `by_name`.
     """
     store = visitor.store
     index_span = index.rows.span()

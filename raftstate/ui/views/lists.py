@@ -90,11 +90,11 @@ async def page(
 ) -> Page[T]:
     """Return a page of the entries in some spans. `shown` converts an entry, or returns None to skip it."""
 
-    async def shown_or_damage(thing: S) -> T | Damage | None:
+    async def shown_or_damage(obj: S) -> T | Damage | None:
         try:
-            return await shown(thing)
+            return await shown(obj)
         except UNREADABLE as error:
-            return Damage(thing.key if isinstance(thing.key, str) else escaped(thing.key), error.message)
+            return Damage(obj.key if isinstance(obj.key, str) else escaped(obj.key), error.message)
 
     items: list[T] = []
     damaged: list[Damage] = []
@@ -108,7 +108,7 @@ async def page(
                 batch.append(ahead)
                 ahead = await anext(listed, None)
             _, last_cursor = batch[-1]
-            found = await asyncio.gather(*(shown_or_damage(thing) for thing, _ in batch))
+            found = await asyncio.gather(*(shown_or_damage(obj) for obj, _ in batch))
             for item, (_, cursor) in zip(found, batch, strict=True):
                 looked += 1
                 if isinstance(item, Damage):
@@ -164,9 +164,9 @@ async def _read_spans(
     first, key = _parse_cursor(after)
     for number, (start, end) in [*enumerate(spans)][first:]:
         for part in visitor.readable((max(start, key) if number == first else start, end)):
-            async with aclosing(source(*part)) as things:
-                async for thing, next_key in things:
-                    yield thing, f"{number}-{next_key.hex()}"
+            async with aclosing(source(*part)) as objects:
+                async for obj, next_key in objects:
+                    yield obj, f"{number}-{next_key.hex()}"
 
 
 def _parse_cursor(after: str) -> tuple[int, bytes]:
@@ -180,7 +180,7 @@ def _parse_cursor(after: str) -> tuple[int, bytes]:
 
 
 def rows_of(reader: ListReader) -> Source[Row]:
-    """Return the source of a list that has one row for each thing."""
+    """Return the source of a list that has one row for each object."""
 
     async def rows(start: bytes, end: bytes) -> AsyncGenerator[tuple[Row, bytes]]:
         async for found in reader.pages(start, end):
@@ -191,7 +191,7 @@ def rows_of(reader: ListReader) -> Source[Row]:
 
 
 def first_rows_of(store: Store) -> Source[Row]:
-    """Return the source of things whose keys begin with (kind, name): the first key of each."""
+    """Return the source of objects whose keys begin with (kind, name): the first key of each."""
 
     async def rows(start: bytes, end: bytes) -> AsyncGenerator[tuple[Row, bytes]]:
         more = True
@@ -209,19 +209,19 @@ def first_rows_of(store: Store) -> Source[Row]:
 
 
 async def name_in(store: Store, row: Row) -> str | None:
-    """Return the name of a thing from `first_rows_of`; None: it is hashed, and no row has it in full."""
-    place = unpack(row.key)[:2]
-    if isinstance(place[1], str):
-        return place[1]
-    async with aclosing(names_in(store, row.key, pack(place) + b"\xff", None)) as names:
+    """Return the name of an object from `first_rows_of`; None: it is hashed, and no row has it in full."""
+    prefix = unpack(row.key)[:2]
+    if isinstance(prefix[1], str):
+        return prefix[1]
+    async with aclosing(names_in(store, row.key, pack(prefix) + b"\xff", None)) as names:
         async for name, _ in names:
             return name
     return None
 
 
-def named(*place: Element, prefix: str = "") -> Span:
-    """Return the keys of a place whose next element is a name that begins with `prefix`."""
-    return span_of(pack((*place, prefix))[:-1]) if prefix else prefix_range(place)
+def named(*key_prefix: Element, prefix: str = "") -> Span:
+    """Return the keys under `key_prefix` whose next element is a name that begins with `prefix`."""
+    return span_of(pack((*key_prefix, prefix))[:-1]) if prefix else prefix_range(key_prefix)
 
 
 def period_of(since: str, until: str) -> Period:

@@ -90,7 +90,7 @@ async def memory(
         return MemoryLine(record.id, record.kind, record.text, *decision, record.times, updated_at)
 
     await lists.prepare_owner(visitor, owner)
-    await rows.find_place()
+    await rows.find_prefix()
     span = rows.list_of(kind or None, lists.period_of(since, until))
     return await lists.page_of_records(visitor, rows, span, shown, after, limit)
 
@@ -107,5 +107,5 @@ async def remembered(visitor: Visitor, *, owner: Name, id: Name) -> Remembered:
 def remembered_keys(visitor: Visitor, arguments: Any) -> list[Span]:
     """Return the key that changes with what `remembered` shows."""
     rows = MemoryRows(visitor.store, arguments.owner, None)
-    rows.use_hashed_place()
+    rows.use_hashed_prefix()
     return [span_of(rows.key_of(arguments.id))]

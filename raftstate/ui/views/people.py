@@ -39,7 +39,7 @@ KEYS = (
 
 
 class Person(msgspec.Struct, frozen=True):
-    """The first page of each list of an owner's things. It is null if the visitor may not read that model."""
+    """The first page of each list of an owner's objects. Null if the visitor may not read that model."""
 
     owner: str
     conversations: Page[conversations.ConversationLine] | None = None
@@ -77,7 +77,7 @@ async def person(
 
 
 class ForgetPerson(Action, frozen=True):
-    """Forget an owner: destroy their key, or delete their things if the store is not encrypted."""
+    """Forget an owner: destroy their key, or delete their objects if the store is not encrypted."""
 
     owner: Name
     confirm: Annotated[str, Meta(description="The owner's name once more.")] = ""
@@ -90,7 +90,7 @@ class ForgetPerson(Action, frozen=True):
     inputs: ClassVar = (Input("confirm", "Type the name to confirm"),)
     is_final: ClassVar = True
     subject: ClassVar = Subject("person", {})
-    """The note outlasts the person's things, so it must not have their name."""
+    """The note outlasts the person's objects, so it must not have their name."""
 
     @property
     @override
@@ -113,20 +113,20 @@ class ForgetPerson(Action, frozen=True):
         await lists.prepare_owner(visitor, self.owner)
         if not await _is_encrypted(visitor):
             how = (
-                f"The things of “{self.owner}” in all models will be deleted. This store is not encrypted, so"
-                " its history and its backups will still have them."
+                f"The objects of “{self.owner}” in all models will be deleted. This store is not encrypted,"
+                " so its history and its backups will still have them."
             )
         elif engine_of(visitor.client.endpoints) is POSTGRES:
             how = (
-                f"The key of “{self.owner}” will be deleted, so no program can read their things again."
+                f"The key of “{self.owner}” will be deleted, so no program can read their objects again."
                 " PostgreSQL keeps copies of it in its WAL, its backups and its free pages. You must confirm"
                 " that you expire those yourself."
             )
         else:
             require_erasing(visitor.client.endpoints, "can forget: an etcd would keep the owner's key")
             how = (
-                f"The key of “{self.owner}” will be destroyed, so nobody can read their things again. Backups"
-                " lose the key with their next run."
+                f"The key of “{self.owner}” will be destroyed, so nobody can read their objects again."
+                " Backups lose the key with their next run."
             )
         return f"{how} This can't be undone. The note keeps your reason, so leave the name out of it."
 

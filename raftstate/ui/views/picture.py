@@ -124,7 +124,7 @@ class Picture(msgspec.Struct, frozen=True):
         return [each for each in self.tracks if (each.kind, each.bars[-1].status) == ("step", "running")]
 
     def percent(self, at: datetime | None) -> str:
-        """Return a moment's place on the axis; None: its end."""
+        """Return a moment's position on the axis; None: its end."""
         share = 1 if at is None else (at - self.started_at).total_seconds() / self.seconds
         return f"{min(1, max(0, share)):.2%}"
 
@@ -165,16 +165,18 @@ async def of_job(visitor: Visitor, job: AsyncJob, round: int, rows: int) -> Pict
 def _without_joins(tracks: Iterable[Track]) -> list[Track]:
     """Drop the waits by which `call` and `map` join their children, unless they have timed out."""
     kept: list[Track] = []
-    places: dict[tuple[str, bool], int] = {}
+    positions: dict[tuple[str, bool], int] = {}
     for track in tracks:
         key = (track.name, track.is_dropped)
         [bar] = track.bars
         if track.kind in ("child", "map"):
-            places[key] = len(kept)
-        if track.kind != "wait" or key not in places or bar.status == "timed out":
+            positions[key] = len(kept)
+        if track.kind != "wait" or key not in positions or bar.status == "timed out":
             kept.append(track)
-        elif (map_track := kept[places[key]]).kind == "map" and bar.status == "done":
-            kept[places[key]] = replace(map_track, bars=[replace(map_track.bars[0], ended_at=bar.ended_at)])
+        elif (map_track := kept[positions[key]]).kind == "map" and bar.status == "done":
+            kept[positions[key]] = replace(
+                map_track, bars=[replace(map_track.bars[0], ended_at=bar.ended_at)]
+            )
     return kept
 
 

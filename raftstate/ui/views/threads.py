@@ -68,14 +68,14 @@ async def threads(
     period = lists.period_of(since, until)
 
     async def shown(name: str, _entry: IndexEntry | None) -> ThreadLine | None:
-        place = Namespace(name, "")
+        namespace = Namespace(name, "")
         head, has_expired = await asyncio.gather(
-            store.get(place.head_key()), ThreadExpiry(store, name).has_expired(None)
+            store.get(namespace.head_key()), ThreadExpiry(store, name).has_expired(None)
         )
         if head is None or has_expired or owner not in ("", head.owner):
             return None
         newest = head.value.decode(errors="replace")
-        line = ThreadLine(name, await stop_at(store, place, newest), head.owner or None, made_at(newest))
+        line = ThreadLine(name, await stop_at(store, namespace, newest), head.owner or None, made_at(newest))
         return line if stop in (None, line.stop) and lists.is_in(period, line.active_at) else None
 
     await lists.prepare_owner(visitor, owner)

@@ -18,8 +18,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
 
-PLACES = {"s3": "s3://s3/a/place", "gs": "gs://gs/a/place", "az": "az://az/a/place"}
-"""A place in each bucket. A bucket speaks the protocol that it is named after."""
+LOCATIONS = {"s3": "s3://s3/a/location", "gs": "gs://gs/a/location", "az": "az://az/a/location"}
+"""A location in each bucket. A bucket speaks the protocol that it is named after."""
 READER = "reader"
 """The id of S3 keys that may only read."""
 PAGE = 3

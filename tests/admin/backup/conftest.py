@@ -1,4 +1,4 @@
-"""Fixtures for backups: a cluster, and a place that is a folder or a bucket of moto's S3 server."""
+"""Fixtures for backups: a cluster, and a location that is a folder or a bucket of moto's S3 server."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftstate.admin.backup import base_reader, chain_writer
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain
 from raftstate.admin.backup.locations import Files
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.admin.backup.reader import select
 from raftstate.admin.backup.writer import begin_backup
 from raftstate.admin.offline.check import check
@@ -46,13 +46,13 @@ def cloud(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cloud]:
         yield cloud
 
 
-everywhere = pytest.mark.parametrize("place", ["folder", "bucket"], indirect=True)
+everywhere = pytest.mark.parametrize("location", ["folder", "bucket"], indirect=True)
 """Marks a test that `make test` runs with a bucket, too. `make test-all` runs all tests with both."""
 
 
 @pytest.fixture(params=["folder", pytest.param("bucket", marks=pytest.mark.slow)])
-def place(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    """An empty place, as a path or URL for the command line."""
+def location(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """An empty location, as a path or URL for the command line."""
     if request.param == "folder":
         return str(tmp_path / "backup")
     endpoint = request.getfixturevalue("s3")
@@ -68,12 +68,12 @@ def place(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mo
         aws_access_key_id="test",
         aws_secret_access_key="test",
     ).create_bucket(Bucket=name)
-    return f"s3://{name}/a/place"
+    return f"s3://{name}/a/location"
 
 
 @pytest.fixture
-def files(place: str) -> Files:
-    return open_place(place)
+def files(location: str) -> Files:
+    return open_location(location)
 
 
 @pytest.fixture

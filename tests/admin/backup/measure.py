@@ -59,13 +59,13 @@ async def measure(url: str, folder: Path, megabytes: int, writers: int) -> dict[
         tasks = [asyncio.create_task(write(writer)) for writer in range(writers)]
         await asyncio.sleep(ALONE_S)
         alone, times_ms[:] = _percentiles(times_ms), []
-        place = str(folder / "backup")
-        took_s, memory_mb = await asyncio.to_thread(run, "backup", place, "--url", url)
+        location = str(folder / "backup")
+        took_s, memory_mb = await asyncio.to_thread(run, "backup", location, "--url", url)
         beside = _percentiles(times_ms)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-    restore_s, restore_mb = await asyncio.to_thread(run, "restore", place, str(folder / "restored"))
+    restore_s, restore_mb = await asyncio.to_thread(run, "restore", location, str(folder / "restored"))
     return {
         "megabytes": megabytes,
         "writers": writers,

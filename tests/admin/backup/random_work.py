@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import raftstate
-from raftstate.models.things.things import Things
+from raftstate.models.objects.registry import Objects
 from raftstate.testing import JobDriver
 from tests.support.commands import Run
 
@@ -41,8 +41,8 @@ class Site:
     def repair(self) -> list[str]:
         async def repair() -> list[str]:
             async with raftstate.connect_async(self.url, timeout=60) as client:
-                broken = await Things(client).broken()
-                await Things(client).repair_lists()
+                broken = await Objects(client).broken()
+                await Objects(client).repair_lists()
                 return sorted(map(str, broken))
 
         return asyncio.run(repair())
@@ -103,7 +103,7 @@ def work(site: Site, draw: random.Random, steps: int) -> set[str]:
 
 
 def seen(site: Site) -> dict[str, tuple[Any, ...]]:
-    """Return the owner and the content of each thing that the public lists name."""
+    """Return the owner and the content of each object that the public lists name."""
     store, found = site.store, dict[str, tuple[Any, ...]]()
     for job in store.queue("q").jobs():
         found[f"job:q:{job.id}"] = job.owner, job.status, job.data

@@ -15,7 +15,7 @@ from raftstate._connect import connect
 from raftstate.client import Client
 from raftstate.errors import UnauthenticatedError
 from raftstate.supervisor import free_ports
-from tests.admin.backup.clouds import PLACES
+from tests.admin.backup.clouds import LOCATIONS
 from tests.support.commands import Result, Run
 
 
@@ -33,7 +33,7 @@ class Site:
     run: Run
     folder: Path
     store: Client
-    place: str = PLACES["s3"]
+    location: str = LOCATIONS["s3"]
     count: int = 0
 
     @property
@@ -44,18 +44,18 @@ class Site:
         """Write one more order, run a backup, and return what it printed."""
         self.count += 1
         self.store.put(f"order/{self.count}", b"paid")
-        return done(self.run("backup", self.place, "--url", self.url, *options), code)
+        return done(self.run("backup", self.location, "--url", self.url, *options), code)
 
     def chains(self) -> list[dict]:
-        return json.loads(self.run("backup", "list", self.place, "--json").out)["chains"]
+        return json.loads(self.run("backup", "list", self.location, "--json").out)["chains"]
 
     def verify(self, code: int = 0) -> str:
-        return done(self.run("backup", "verify", self.place), code)
+        return done(self.run("backup", "verify", self.location), code)
 
     def restore(self, *options: object, code: int = 0) -> str:
         """Restore into a new file. If that succeeds, the file must have all orders."""
         url = f"sqlite:///{self.folder}/copy-{len(os.listdir(self.folder))}.db"
-        told = done(self.run("restore", self.place, "--into", url, "--prefix", "", *options), code)
+        told = done(self.run("restore", self.location, "--into", url, "--prefix", "", *options), code)
         if not code:
             with connect(url) as copy:
                 assert orders(copy) == orders(self.store)

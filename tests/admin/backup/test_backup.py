@@ -19,7 +19,7 @@ from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain, Part
 from raftstate.admin.backup.lease_ends import LeaseEnds
 from raftstate.admin.backup.locations import Files
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.admin.backup.reader import read_parts, select, verify
 from raftstate.admin.backup.writer import Backup, begin_backup
 from raftstate.client import AsyncClient, AsyncLock, Put
@@ -33,9 +33,9 @@ from raftstate.errors import (
 )
 from raftstate.protocol.backup_note import PREFIX
 from raftstate.server.node.clock import LoopClock
-from tests.admin.backup.clouds import PLACES, Cloud
+from tests.admin.backup.clouds import LOCATIONS, Cloud
 from tests.admin.backup.conftest import everywhere, pairs, restored, take
-from tests.admin.backup.places import interrupt_backup
+from tests.admin.backup.locations import interrupt_backup
 from tests.support.seeds import seeds
 from tests.support.waiting import until_async
 
@@ -66,7 +66,7 @@ async def test_200_restored_revisions_equal_reads_at_these_revisions(
     client: AsyncClient, tmp_path: Path
 ) -> None:
     draw = random.Random(200)
-    files = open_place(str(tmp_path / "backup"))
+    files = open_location(str(tmp_path / "backup"))
     first = await take(client, files)
     while (last := await take(client, files)).last < first.last + 2_000:
         await write_at_random(client, draw, 300)
@@ -322,7 +322,7 @@ async def test_progress_has_the_total_of_keys(client: AsyncClient, files: Files)
 async def test_an_unfinished_copy_with_an_archived_part_is_not_continued(
     client: AsyncClient, cloud: Cloud, tmp_path: Path
 ) -> None:
-    files = open_place(PLACES["s3"])
+    files = open_location(LOCATIONS["s3"])
     await client.put_many((f"k{number}", b"x" * 100) for number in range(20))
     await interrupt_backup(client, files, "/base-00002")
     cloud.archive("/base-00000")
@@ -411,7 +411,7 @@ async def test_damaged_backups_do_not_count_when_old_ones_are_removed(
 
 @pytest.mark.gate
 @everywhere
-async def test_a_second_backup_into_a_place_is_refused(
+async def test_a_second_backup_into_a_location_is_refused(
     client: AsyncClient, files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with begin_backup(client, files) as backup:
@@ -474,9 +474,9 @@ async def test_a_backup_asks_the_cluster_for_its_lock_because_its_clock_may_have
 
 @pytest.mark.gate
 async def test_a_stalled_write_does_not_change_the_next_backup(
-    client: AsyncClient, place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    client: AsyncClient, location: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    files = open_place(place)
+    files = open_location(location)
     await take(client, files)
     await client.put("a", b"1")
     stalled, may_go_on, write = asyncio.Event(), threading.Event(), files.write
@@ -495,7 +495,7 @@ async def test_a_stalled_write_does_not_change_the_next_backup(
     (key,) = await client.range(prefix=PREFIX + b"lock/", keys_only=True)
     await client.delete(key.key)
     await client.put("a", b"2")
-    chain = await take(client, open_place(place))
+    chain = await take(client, open_location(location))
     may_go_on.set()
     with pytest.raises(LockLostError):
         await late
@@ -559,7 +559,7 @@ async def test_a_backup_raises_its_first_error_and_not_that_of_the_lock(
 
 
 @pytest.mark.gate
-async def test_a_cluster_that_went_back_to_an_old_copy_needs_another_place(
+async def test_a_cluster_that_went_back_to_an_old_copy_needs_another_location(
     files: Files, tmp_path: Path
 ) -> None:
     folder, copy = tmp_path / "store", tmp_path / "copy"
@@ -574,7 +574,7 @@ async def test_a_cluster_that_went_back_to_an_old_copy_needs_another_place(
             await take(client, files)
 
 
-async def test_a_place_belongs_to_one_cluster(client: AsyncClient, files: Files, tmp_path: Path) -> None:
+async def test_a_location_belongs_to_one_cluster(client: AsyncClient, files: Files, tmp_path: Path) -> None:
     await take(client, files)
     async with connect_async(f"embedded:{tmp_path / 'other'}") as other:
         with pytest.raises(WrongClusterError, match="holds backups of cluster"):

@@ -1,4 +1,4 @@
-"""Two stores stay apart in one place, with or without conditional writes and hard links."""
+"""Two stores stay apart in one location, with or without conditional writes and hard links."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ import pytest
 from raftstate._connect import connect_async
 from raftstate.admin.backup import claims
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.admin.backup.reader import verify
 from raftstate.admin.backup.writer import begin_backup
 from raftstate.client import AsyncClient
 from raftstate.errors import FailedPreconditionError, WrongClusterError
-from tests.admin.backup.clouds import PLACES, Cloud
+from tests.admin.backup.clouds import LOCATIONS, Cloud
 from tests.admin.backup.conftest import take
 
 
 @pytest.mark.gate
 @pytest.mark.parametrize("conditions", ["kept", "ignored", pytest.param("refused", marks=pytest.mark.slow)])
-def test_one_of_two_clusters_gets_an_empty_place(cloud: Cloud, conditions: str) -> None:
+def test_one_of_two_clusters_gets_an_empty_location(cloud: Cloud, conditions: str) -> None:
     cloud.conditions = conditions
     both, came, winners = threading.Barrier(2, timeout=30), [], []
 
@@ -37,22 +37,22 @@ def test_one_of_two_clusters_gets_an_empty_place(cloud: Cloud, conditions: str) 
 
     def claim(cluster_id: int) -> None:
         with suppress(WrongClusterError):
-            winners.append(Catalog(open_place(PLACES["s3"])).claim(cluster_id))
+            winners.append(Catalog(open_location(LOCATIONS["s3"])).claim(cluster_id))
 
     cloud.before = meet_at_the_first_writes
     with ThreadPoolExecutor(2) as threads:
         list(threads.map(claim, (7, 8)))
-    assert winners == [Catalog(open_place(PLACES["s3"])).place()]
-    assert cloud.requests.count(("PUT", "/s3/a/place/backup.json", 201)) == 1
-    assert list(cloud.files) == ["/s3/a/place/backup.json"]
+    assert winners == [Catalog(open_location(LOCATIONS["s3"])).location()]
+    assert cloud.requests.count(("PUT", "/s3/a/location/backup.json", 201)) == 1
+    assert list(cloud.files) == ["/s3/a/location/backup.json"]
 
 
 @pytest.mark.gate
-async def test_a_claim_that_the_bucket_delays_does_not_take_the_place_from_a_finished_backup(
+async def test_a_claim_that_the_bucket_delays_does_not_take_the_location_from_a_finished_backup(
     cloud: Cloud, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(claims, "CLAIM_S", 0)
-    cloud.conditions, files = "ignored", open_place(PLACES["s3"])
+    cloud.conditions, files = "ignored", open_location(LOCATIONS["s3"])
     delayed, backed_up = threading.Event(), threading.Event()
 
     def delay_the_first_note(method: str, path: str) -> None:
@@ -61,20 +61,20 @@ async def test_a_claim_that_the_bucket_delays_does_not_take_the_place_from_a_fin
             backed_up.wait(30)
 
     cloud.before = delay_the_first_note
-    late = asyncio.create_task(asyncio.to_thread(Catalog(open_place(PLACES["s3"])).claim, 7))
+    late = asyncio.create_task(asyncio.to_thread(Catalog(open_location(LOCATIONS["s3"])).claim, 7))
     assert await asyncio.to_thread(delayed.wait, 30)
     chain = await take(client, files)
     backed_up.set()
     with pytest.raises(WrongClusterError):
         await late
-    assert Catalog(files).place().cluster_id == chain.cluster_id
+    assert Catalog(files).location().cluster_id == chain.cluster_id
     assert len((await take(client, files)).points) == 2
 
 
 def test_the_claim_of_a_killed_process_is_waited_for_and_then_ignored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    files, pauses = open_place(str(tmp_path)), []
+    files, pauses = open_location(str(tmp_path)), []
     files.write("backup.json.dead.claim", b"")
 
     def let_time_pass(seconds: float) -> bool:
@@ -96,23 +96,23 @@ def test_a_disk_without_hard_links_keeps_the_first_file(
         raise PermissionError(errno.EPERM, "Operation not permitted")
 
     monkeypatch.setattr(os, "link", refuse)
-    files = open_place(str(tmp_path))
+    files = open_location(str(tmp_path))
     assert [files.create("a", b"1"), files.create("a", b"2"), files.read("a")] == [True, False, b"1"]
     assert files.list() == ["a"]
 
 
 def test_foreign_files_in_a_folder_that_is_named_like_a_chain_are_not_taken_over(tmp_path: Path) -> None:
-    files = open_place(str(tmp_path))
+    files = open_location(str(tmp_path))
     files.write(f"{1:020}/photo", b"mine")
     with pytest.raises(FailedPreconditionError, match="holds other files"):
         Catalog(files).claim(7)
 
 
 @pytest.mark.gate
-async def test_a_place_stays_with_its_cluster_after_backup_json_has_expired(
+async def test_a_location_stays_with_its_cluster_after_backup_json_has_expired(
     cloud: Cloud, client: AsyncClient, tmp_path: Path
 ) -> None:
-    files = open_place(PLACES["s3"])
+    files = open_location(LOCATIONS["s3"])
     await take(client, files)
     cloud.expire("backup.json")
     async with connect_async(f"sqlite:///{tmp_path}/other.db") as other:
@@ -121,10 +121,10 @@ async def test_a_place_stays_with_its_cluster_after_backup_json_has_expired(
 
 
 @pytest.mark.gate
-async def test_a_running_backup_stops_if_another_cluster_has_got_its_emptied_place(
+async def test_a_running_backup_stops_if_another_cluster_has_got_its_emptied_location(
     cloud: Cloud, client: AsyncClient, tmp_path: Path
 ) -> None:
-    files = open_place(PLACES["s3"])
+    files = open_location(LOCATIONS["s3"])
     async with (
         begin_backup(client, files) as backup,
         connect_async(f"sqlite:///{tmp_path}/other.db") as other,

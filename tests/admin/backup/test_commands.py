@@ -26,7 +26,7 @@ from raftstate.admin.backup.bucket import open_bucket
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain, Part, PartNote
 from raftstate.admin.backup.locations import NoRoomError
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.admin.doctor import cluster as doctor
 from raftstate.admin.doctor.finding import Verdict
 from raftstate.cli._shared.remote import ClusterOptions
@@ -87,33 +87,33 @@ def backup_age_s(store: Client) -> float:
 @pytest.mark.gate
 @pytest.mark.processes
 def test_a_cluster_is_restored_from_its_backup(tmp_path: Path, run: Run) -> None:
-    place, folder = tmp_path / "backup", tmp_path / "restored"
+    location, folder = tmp_path / "backup", tmp_path / "restored"
     with LocalCluster(tmp_path / "cluster", nodes=1, port=0) as cluster:
         cluster.wait_for_leader()
         with connect(cluster.url) as store:
             assert doctor._check_backup(store).verdict is Verdict.NOTE
             store.put("jobs/1", b"queued")
-            place.touch()
-            done(run("backup", place, "--url", cluster.url), 1)
+            location.touch()
+            done(run("backup", location, "--url", cluster.url), 1)
             assert metric(store, "raftstate_server_backups_failed") == 1
-            place.unlink()
-            done(run("backup", place, "--url", cluster.url))
+            location.unlink()
+            done(run("backup", location, "--url", cluster.url))
             assert metric(store, "raftstate_server_backups_failed") == 0
             assert doctor._check_backup(store).verdict is Verdict.OK
             assert 0 <= backup_age_s(store) < 3_600
             store.delete("jobs/1")
             told = json.loads(
-                done(run("restore", place, "--into", cluster.url, "--prefix", "jobs/", "--json"))
+                done(run("restore", location, "--into", cluster.url, "--prefix", "jobs/", "--json"))
             )
             assert (told["written"], told["present"], told["leased"]) == (1, 0, 0)
             assert store.get("jobs/1").value == b"queued"
-            done(run("backup", place, "--url", cluster.url))
-        listed = json.loads(done(run("backup", "list", place, "--json")))
+            done(run("backup", location, "--url", cluster.url))
+        listed = json.loads(done(run("backup", "list", location, "--json")))
         assert [len(chain["backups"]) for chain in listed["chains"]] == [2]
-        assert json.loads(done(run("backup", "verify", place, "--json")))["ok"]
+        assert json.loads(done(run("backup", "verify", location, "--json")))["ok"]
         ports = [port for port in free_ports(50) if is_free(HOST, port + PEER_PORT_OFFSET)]
         nodes = [f"--node=n{id}={HOST}:{port}" for id, port in enumerate(ports[:3], 1)]
-        told = json.loads(done(run("restore", place, folder, *nodes, "--json")))
+        told = json.loads(done(run("restore", location, folder, *nodes, "--json")))
     with LocalCluster(folder) as cluster:  # as `raftstate dev --data` does
         assert cluster.wait_for_leader() == "n1"
         assert cluster.endpoints == [node["endpoint"] for node in told["nodes"]]
@@ -127,7 +127,7 @@ def test_a_cluster_is_restored_from_its_backup(tmp_path: Path, run: Run) -> None
             while doctor._check_backup(store).verdict is not Verdict.OK:
                 store.get("jobs/1")  # the doctor asks any node, and a follower is a moment behind
             assert 0 <= backup_age_s(store) < 3_600
-    assert "is not empty" in done(run("restore", place, folder), 1)
+    assert "is not empty" in done(run("restore", location, folder), 1)
 
 
 def test_a_backup_and_the_note_of_its_failure_share_an_event_loop(
@@ -145,23 +145,23 @@ def test_a_backup_and_the_note_of_its_failure_share_an_event_loop(
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("place", ["file", "gs://bucket/x", *WITH_SECRETS])
-def test_a_failed_backup_is_noted_until_one_into_the_same_place_succeeds(
-    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, place: str
+@pytest.mark.parametrize("location", ["file", "gs://bucket/x", *WITH_SECRETS])
+def test_a_failed_backup_is_noted_until_one_into_the_same_location_succeeds(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, location: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
     url = new_store(tmp_path)
     Path("file").touch()
-    told = done(run("backup", place, "--url", url), 2 if "://" in place else 1)
+    told = done(run("backup", location, "--url", url), 2 if "://" in location else 1)
     done(run("backup", "other", "--url", url))
     with connect(url) as store:
         found = doctor._check_backup(store)
         (note,) = store.range(prefix=FAILED_PREFIX)
     assert found.verdict is Verdict.WARNING
-    name = WITH_SECRETS.get(place, place) if "://" in place else tmp_path / place
+    name = WITH_SECRETS.get(location, location) if "://" in location else tmp_path / location
     assert found.found.removeprefix(f"the last one into {name} failed: ") in " ".join(told.split())
     assert "secret" not in note.value.decode() + told
-    if place == "file":
+    if location == "file":
         Path("file").unlink()
         done(run("backup", tmp_path / "file", "--url", url))
     else:
@@ -171,9 +171,9 @@ def test_a_failed_backup_is_noted_until_one_into_the_same_place_succeeds(
         assert doctor._check_backup(store).verdict is Verdict.OK
 
 
-@pytest.mark.parametrize("place", ["backup", "ftp://host/x"], ids=["succeeds", "fails"])
+@pytest.mark.parametrize("location", ["backup", "ftp://host/x"], ids=["succeeds", "fails"])
 def test_any_backup_removes_the_notes_that_no_longer_count(
-    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, place: str
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, location: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
     url, now_ms, hour_ms = f"sqlite:///{tmp_path}/state.db", time.time_ns() // 1_000_000, 3_600_000
@@ -182,9 +182,9 @@ def test_any_backup_removes_the_notes_that_no_longer_count(
         for name, age_h, of in (("recent", 25, id), ("old", 27, id), ("restored", 0, id + 1)):
             store.put(failed_key(name), encode(FailedBackup(now_ms - age_h * hour_ms, "full", of)))
         assert doctor._check_backup(store).found == "the last one failed: full"  # a note without a location
-        run("backup", place, "--url", url)
+        run("backup", location, "--url", url)
         left = {pair.key for pair in store.range(prefix=FAILED_PREFIX)}
-    assert left == {failed_key("recent"), *([failed_key(place)] if "://" in place else [])}
+    assert left == {failed_key("recent"), *([failed_key(location)] if "://" in location else [])}
 
 
 async def test_a_backup_with_a_clock_that_is_ahead_removes_no_recent_note(
@@ -212,7 +212,7 @@ def test_only_recent_failures_of_the_same_cluster_count() -> None:
 def test_old_backups_are_removed_before_the_next_one_is_stored(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    url, files = new_store(tmp_path), open_place(str(tmp_path / "backup"))
+    url, files = new_store(tmp_path), open_location(str(tmp_path / "backup"))
     for _ in range(2):
         done(run("backup", files.name, "--full", "--url", url))
     old, write = Catalog(files).chains()[0].folder, files.write
@@ -231,7 +231,7 @@ def test_old_backups_are_removed_before_the_next_one_is_stored(
 def test_a_backup_that_follows_changes_continues_after_a_part_was_damaged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    files = open_place(str(tmp_path / "backup"))
+    files = open_location(str(tmp_path / "backup"))
     write, parts = files.write, []
 
     def write_damaged(path: str, content: bytes) -> None:
@@ -250,7 +250,7 @@ def test_a_backup_that_follows_changes_continues_after_a_part_was_damaged(
 def test_a_backup_that_follows_changes_removes_an_unfinished_copy_if_there_is_no_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    url, files = new_store(tmp_path), open_place(str(tmp_path / "backup"))
+    url, files = new_store(tmp_path), open_location(str(tmp_path / "backup"))
     _run_backups(files, ClusterOptions(url, 30), None, follow=False, keep=None, full=False)
     (chain,) = Catalog(files).chains()
     begun = msgspec.structs.replace(chain, base_revision=chain.last + 1, base=())
@@ -273,26 +273,26 @@ def test_a_backup_that_follows_changes_removes_an_unfinished_copy_if_there_is_no
 
 @pytest.mark.gate
 def test_a_restore_says_what_belongs_into_the_settings_files(tmp_path: Path, run: Run) -> None:
-    place, folder = tmp_path / "backup", tmp_path / "restored"
-    done(run("backup", place, "--url", new_store(tmp_path)))
+    location, folder = tmp_path / "backup", tmp_path / "restored"
+    done(run("backup", location, "--url", new_store(tmp_path)))
     nodes = [f"--node=n{id}=10.0.0.{id}:7001" for id in (1, 2, 3)]
-    told = done(run("restore", place, folder, *nodes))
+    told = done(run("restore", location, folder, *nodes))
     settings = ClusterConfig(**tomllib.loads(told[told.index("[cluster]\ncluster_id") :])["cluster"])
     written = [load_settings(folder / name / "node.toml", {"insecure": True}) for name in ("n1", "n2", "n3")]
     assert [each.cluster for each in written] == [settings] * 3
     assert [each.join for each in written] == [False, True, True]
     assert settings.members[2].peer_address == "10.0.0.3:7101"
-    assert "is not empty" in done(run("restore", place, folder, *nodes), 1)
+    assert "is not empty" in done(run("restore", location, folder, *nodes), 1)
 
 
 @pytest.mark.gate
 def test_a_restored_node_leaves_its_port_to_a_cluster_whose_first_node_is_down(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    place = tmp_path / "backup"
-    done(run("backup", place, "--url", new_store(tmp_path)))
+    location = tmp_path / "backup"
+    done(run("backup", location, "--url", new_store(tmp_path)))
     monkeypatch.setattr("raftstate.cli.cluster.restore.is_free", lambda host, port: port != 7002)
-    told = json.loads(done(run("restore", place, tmp_path / "restored", "--json")))
+    told = json.loads(done(run("restore", location, tmp_path / "restored", "--json")))
     assert told["endpoint"] != f"{HOST}:7001"
 
 
@@ -301,68 +301,68 @@ def test_a_restored_node_leaves_its_port_to_a_cluster_whose_first_node_is_down(
 def test_a_restore_names_raftstate_dev_only_where_it_can_start_the_nodes(
     letter: str, is_named: bool, tmp_path: Path, run: Run
 ) -> None:
-    place, folder = tmp_path / "backup", tmp_path / "restored"
-    done(run("backup", place, "--url", new_store(tmp_path)))
+    location, folder = tmp_path / "backup", tmp_path / "restored"
+    done(run("backup", location, "--url", new_store(tmp_path)))
     nodes = [f"--node={letter}{id}={HOST}:{7000 + id}" for id in (1, 2, 3)]
-    assert (f"dev --data {folder}" in done(run("restore", place, folder, *nodes))) is is_named
+    assert (f"dev --data {folder}" in done(run("restore", location, folder, *nodes))) is is_named
 
 
 @pytest.mark.gate
 def test_a_restore_by_time_prints_the_time_of_the_revision(tmp_path: Path, run: Run) -> None:
-    place = tmp_path / "backup"
-    done(run("backup", place, "--url", new_store(tmp_path)))
-    told = done(run("restore", place, tmp_path / "restored", "--port", 0, "--time", "2999-01-01T00:00Z"))
+    location = tmp_path / "backup"
+    done(run("backup", location, "--url", new_store(tmp_path)))
+    told = done(run("restore", location, tmp_path / "restored", "--port", 0, "--time", "2999-01-01T00:00Z"))
     assert re.search(r"before 2999-01-01 00:00:00 UTC is \d+, of 20\d\d-", told)
 
 
 @pytest.mark.gate
 def test_a_restore_from_a_damaged_backup_advises_to_verify_it(tmp_path: Path, run: Run) -> None:
-    place = tmp_path / "backup"
-    done(run("backup", place, "--url", new_store(tmp_path)))
-    (base,) = place.glob("*/base-*")
+    location = tmp_path / "backup"
+    done(run("backup", location, "--url", new_store(tmp_path)))
+    (base,) = location.glob("*/base-*")
     base.write_bytes(b"")
-    told = done(run("restore", place, tmp_path / "restored"), 1)
+    told = done(run("restore", location, tmp_path / "restored"), 1)
     assert "is damaged" in told
-    assert f"backup verify {place}" in told
+    assert f"backup verify {location}" in told
 
 
 @pytest.mark.gate
 def test_verify_says_where_a_new_backup_can_go(tmp_path: Path, run: Run) -> None:
-    place = tmp_path / "backup"
-    done(run("backup", place, "--url", new_store(tmp_path)))
-    (base,) = place.glob("*/base-*")
+    location = tmp_path / "backup"
+    done(run("backup", location, "--url", new_store(tmp_path)))
+    (base,) = location.glob("*/base-*")
     base.write_bytes(b"")
-    assert f"backup {place} --full" in done(run("backup", "verify", place), 1)
-    (place / "backup.json").write_bytes(b"\xff")
-    told = done(run("backup", "verify", place), 1)
+    assert f"backup {location} --full" in done(run("backup", "verify", location), 1)
+    (location / "backup.json").write_bytes(b"\xff")
+    told = done(run("backup", "verify", location), 1)
     assert "backup.json is damaged" in told
     assert "The next backup writes it again" in told
-    (chain,) = place.glob("*/chain-*")
+    (chain,) = location.glob("*/chain-*")
     chain.write_bytes(b"")
-    told = done(run("backup", "verify", place), 1)
-    assert "new backups need another place" in told
+    told = done(run("backup", "verify", location), 1)
+    assert "new backups need another location" in told
     assert "--full" not in told
 
 
 @pytest.mark.gate
-def test_the_advice_of_verify_leads_to_a_place_without_damage(tmp_path: Path, run: Run) -> None:
-    place, url = tmp_path / "backup", new_store(tmp_path)
-    done(run("backup", place, "--url", url))
-    (base,) = place.glob("*/base-*")
+def test_the_advice_of_verify_leads_to_a_location_without_damage(tmp_path: Path, run: Run) -> None:
+    location, url = tmp_path / "backup", new_store(tmp_path)
+    done(run("backup", location, "--url", url))
+    (base,) = location.glob("*/base-*")
     base.unlink()
-    told = done(run("backup", "verify", place), 1)
-    assert (f"backup {place} --full" in told, "is whole" in told) == (True, False)
-    done(run("backup", place, "--full", "--url", url))
-    told = done(run("backup", "verify", place), 1)
+    told = done(run("backup", "verify", location), 1)
+    assert (f"backup {location} --full" in told, "is whole" in told) == (True, False)
+    done(run("backup", location, "--full", "--url", url))
+    told = done(run("backup", "verify", location), 1)
     assert "The newest backup is whole" in told
-    assert (f"backup {place} --keep 1" in told, "--full" in told) == (True, False)
-    done(run("backup", place, "--keep", 1, "--url", url))
-    done(run("backup", "verify", place))
-    (place / "backup.json").unlink()
-    told = done(run("backup", "verify", place), 1)
+    assert (f"backup {location} --keep 1" in told, "--full" in told) == (True, False)
+    done(run("backup", location, "--keep", 1, "--url", url))
+    done(run("backup", "verify", location))
+    (location / "backup.json").unlink()
+    told = done(run("backup", "verify", location), 1)
     assert ("--keep" in told, "--full" in told) == (False, False)
-    done(run("backup", place, "--url", url))
-    done(run("backup", "verify", place))
+    done(run("backup", location, "--url", url))
+    done(run("backup", "verify", location))
 
 
 @pytest.mark.gate
@@ -371,16 +371,20 @@ def test_each_reader_names_the_newest_backup_if_it_has_lost_its_list(
     tmp_path: Path, run: Run, later_backups: int, code: int
 ) -> None:
     """Until a later backup has removed its `begun` file, the folder looks like an interrupted copy."""
-    place, url = tmp_path / "backup", new_store(tmp_path)
+    location, url = tmp_path / "backup", new_store(tmp_path)
     for options in ([], ["--full"], *[[]] * later_backups):
-        done(run("backup", place, *options, "--url", url))
-    newest = max(place.glob("*/chain-*"))
+        done(run("backup", location, *options, "--url", url))
+    newest = max(location.glob("*/chain-*"))
     newest.unlink()
     into = ["--into", f"sqlite:///{tmp_path / 'new.db'}", "--prefix", ""]
-    for command in (["backup", "list", place], ["backup", "verify", place], ["restore", place, *into]):
+    for command in (
+        ["backup", "list", location],
+        ["backup", "verify", location],
+        ["restore", location, *into],
+    ):
         assert f"{newest.parent} has no list" in done(run(*command), code)
-    done(run("backup", place, "--url", url))
-    assert "has no list" not in done(run("backup", "verify", place))
+    done(run("backup", location, "--url", url))
+    assert "has no list" not in done(run("backup", "verify", location))
 
 
 @pytest.mark.gate
@@ -388,22 +392,22 @@ def test_each_reader_names_the_newest_backup_if_it_has_lost_its_list(
 def test_a_terminated_reader_removes_its_mark(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, command: list[str]
 ) -> None:
-    place = tmp_path / "backup"
-    done(run("backup", place, "--url", new_store(tmp_path)))
+    location = tmp_path / "backup"
+    done(run("backup", location, "--url", new_store(tmp_path)))
     read, before = Catalog.read, signal.signal(signal.SIGTERM, lambda number, frame: None)
 
     def end_while_reading(catalog: Catalog, chain: Chain, note: PartNote) -> Part:
-        assert list(place.glob("reading/*"))
+        assert list(location.glob("reading/*"))
         os.kill(os.getpid(), signal.SIGTERM)
         return read(catalog, chain, note)
 
     monkeypatch.setattr(Catalog, "read", end_while_reading)
     folder = [tmp_path / "restored"] if command == ["restore"] else []
     try:
-        done(run(*command, place, *folder), 130)
+        done(run(*command, location, *folder), 130)
     finally:
         signal.signal(signal.SIGTERM, before)
-    assert not list(place.glob("reading/*"))
+    assert not list(location.glob("reading/*"))
 
 
 @pytest.mark.parametrize(
@@ -413,8 +417,8 @@ def test_a_terminated_reader_removes_its_mark(
         ("s3://bucket/x", {"AWS_SKIP_SIGNATURE": "false"}, "no credentials"),
         ("gs://bucket/x", {}, "set GOOGLE_APPLICATION_CREDENTIALS"),
         ("az://bucket/x", {"AZURE_STORAGE_ACCOUNT_NAME": "name"}, "set AZURE_STORAGE_ACCOUNT_NAME and"),
-        ("ftp://user:secret@host/x", {}, "ftp://host/x is no place"),
-        ("s3:///x", {}, "is no place for a backup"),
+        ("ftp://user:secret@host/x", {}, "ftp://host/x is no location"),
+        ("s3:///x", {}, "is no location for a backup"),
     ],
 )
 def test_a_bucket_without_credentials_is_refused_before_anything_is_sent(
@@ -463,11 +467,11 @@ def test_a_restore_into_a_folder_that_is_named_like_a_sqlite_file_says_how_to_ge
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    done(run("backup", "place", "--url", new_store(tmp_path)))
-    advice = 'restore place --prefix "" --into'
-    assert f"{advice} URL" in done(run("restore", "place", "sqlite:///new.db"), 2)
-    assert sorted(os.listdir()) == ["place", "store"]
-    assert f"{advice} sqlite:///FILE" in done(run("restore", "place", "new.db", "--port", 0))
+    done(run("backup", "location", "--url", new_store(tmp_path)))
+    advice = 'restore location --prefix "" --into'
+    assert f"{advice} URL" in done(run("restore", "location", "sqlite:///new.db"), 2)
+    assert sorted(os.listdir()) == ["location", "store"]
+    assert f"{advice} sqlite:///FILE" in done(run("restore", "location", "new.db", "--port", 0))
 
 
 @pytest.mark.parametrize("member_count", [0, 1])

@@ -14,7 +14,7 @@ import pytest
 
 from raftstate._connect import connect
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.admin.backup.reader import read_parts, select, verify
 from raftstate.errors import FailedPreconditionError, OutOfRangeError
 from raftstate.supervisor import LocalCluster
@@ -35,29 +35,29 @@ def url(tmp_path: Path) -> Iterator[str]:
         yield cluster.url
 
 
-def begin(place: str, url: str) -> subprocess.Popen[bytes]:
+def begin(location: str, url: str) -> subprocess.Popen[bytes]:
     """Start a backup with small parts."""
-    return subprocess.Popen([sys.executable, "-c", SMALL_PARTS, "backup", place, "--url", url])
+    return subprocess.Popen([sys.executable, "-c", SMALL_PARTS, "backup", location, "--url", url])
 
 
 def written(catalog: Catalog, ignored: str) -> list[str]:
-    """Return the files of a place, except those with an ignored ending."""
+    """Return the files of a location, except those with an ignored ending."""
     return [path for path in catalog.files.list() if not path.endswith(ignored)]
 
 
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("kills", [3, pytest.param(12, marks=pytest.mark.prove)])
-def test_a_killed_backup_is_completed_by_the_next(place: str, url: str, kills: int) -> None:
+def test_a_killed_backup_is_completed_by_the_next(location: str, url: str, kills: int) -> None:
     draw = random.Random(1)
-    catalog = Catalog(open_place(place))
+    catalog = Catalog(open_location(location))
     with connect(url, timeout=60) as store:
         store.put_many((f"k{number:05}", b"x" * 200) for number in range(KEYS))
         whole = 0
         for number in range(kills):
             ignored = draw.choice((".json", ".new"))
             before = written(catalog, ignored)
-            process = begin(place, url)
+            process = begin(location, url)
             while process.poll() is None and written(catalog, ignored) == before:
                 time.sleep(0.002)  # until it has written a file
             time.sleep(draw.random() * draw.choice((0.02, 0.2, 1.0)))
@@ -71,7 +71,7 @@ def test_a_killed_backup_is_completed_by_the_next(place: str, url: str, kills: i
             assert verify(catalog)[1] == []
             assert sum(len(part.records) for part in read_parts(catalog, selection)) >= KEYS
             store.put_many((f"k{draw.randrange(KEYS):05}", b"%d" % number * 50) for _ in range(500))
-        assert begin(place, url).wait() == 0
+        assert begin(location, url).wait() == 0
         selection = select(catalog)
         pairs = {}
         for part in read_parts(catalog, selection):

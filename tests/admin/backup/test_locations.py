@@ -13,14 +13,14 @@ import pytest
 from raftstate.admin.backup import locations
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import NoRoomError
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.errors import StorageError
 
 
 def test_a_folder_that_cant_be_listed_raises_an_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    files = open_place(str(tmp_path))
+    files = open_location(str(tmp_path))
     files.write("a/part", b"")
     scandir = os.scandir
 
@@ -40,7 +40,7 @@ def test_a_full_disk_raises_no_room_error(tmp_path: Path, monkeypatch: pytest.Mo
 
     monkeypatch.setattr(locations, "sync_file", fail)
     with pytest.raises(NoRoomError, match=r"can't write .*a/part: No space left on device"):
-        open_place(str(tmp_path)).write("a/part", b"")
+        open_location(str(tmp_path)).write("a/part", b"")
     assert not list(tmp_path.glob("*/*"))
 
 
@@ -56,11 +56,11 @@ def test_the_lost_and_found_folder_of_a_disk_is_ignored(
         return scandir(path)
 
     monkeypatch.setattr(os, "scandir", refuse)
-    Catalog(open_place(str(tmp_path))).claim(7)
+    Catalog(open_location(str(tmp_path))).claim(7)
 
 
 def test_only_one_of_two_processes_creates_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    first, second = (open_place(str(tmp_path)) for _ in range(2))
+    first, second = (open_location(str(tmp_path)) for _ in range(2))
     link, made = os.link, []
 
     def interrupt(fresh: Path, target: Path) -> None:
@@ -79,24 +79,24 @@ def test_an_unmounted_disk_is_noticed(tmp_path: Path) -> None:
     with TemporaryDirectory(dir="/dev/shm") as mounted:
         if os.stat(mounted).st_dev == tmp_path.stat().st_dev:
             pytest.skip("both folders are on one disk")
-        place, left = tmp_path / "place", tmp_path / "left"
+        location, left = tmp_path / "location", tmp_path / "left"
         left.mkdir()
-        place.symlink_to(mounted)
-        files = open_place(str(place))
+        location.symlink_to(mounted)
+        files = open_location(str(location))
         files.write("a", b"")
-        place.unlink()
-        place.symlink_to(left)
+        location.unlink()
+        location.symlink_to(left)
         with pytest.raises(StorageError, match="on another disk than before"):
             files.write("b", b"")
 
 
 @pytest.mark.root
 def test_files_that_root_writes_belong_to_the_owner_of_the_folder(tmp_path: Path) -> None:
-    place = tmp_path / "place"
-    place.mkdir()
-    os.chown(place, 1_234, 1_234)
-    open_place(str(place)).write("a/part", b"")
-    assert [path.stat().st_uid for path in (place / "a", place / "a" / "part")] == [1_234, 1_234]
+    location = tmp_path / "location"
+    location.mkdir()
+    os.chown(location, 1_234, 1_234)
+    open_location(str(location)).write("a/part", b"")
+    assert [path.stat().st_uid for path in (location / "a", location / "a" / "part")] == [1_234, 1_234]
 
 
 @pytest.mark.parametrize(("content", "sizes"), [(b"", [0]), (b"1234", [4]), (b"123456789", [4, 8, 9])])
@@ -106,5 +106,5 @@ def test_a_large_file_is_synced_in_pieces(
     synced: list[int] = []
     monkeypatch.setattr(locations, "_PIECE_BYTES", 4)
     monkeypatch.setattr(locations, "sync_file", lambda fd: synced.append(os.fstat(fd).st_size))
-    open_place(str(tmp_path)).write("part", content)
+    open_location(str(tmp_path)).write("part", content)
     assert (synced, (tmp_path / "part").read_bytes()) == (sizes, content)

@@ -17,7 +17,7 @@ from raftstate._connect import connect_async
 from raftstate.admin.backup.base_reader import BaseReader
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import Files
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.admin.backup.proof import Marks
 from raftstate.admin.backup.reader import select, verify
 from raftstate.admin.backup.writer import begin_backup
@@ -26,7 +26,7 @@ from raftstate.errors import DataLossError, OutOfRangeError, RaftstateError
 from raftstate.protocol import wrapped_keys
 from raftstate.protocol.backup_note import PREFIX
 from tests.admin.backup.conftest import take
-from tests.admin.backup.places import interrupt_backup, saved
+from tests.admin.backup.locations import interrupt_backup, saved
 from tests.support.postgres_server import ON_POSTGRES
 
 Store = tuple[str, Callable[[], None], Callable[[], None]]
@@ -35,7 +35,7 @@ Store = tuple[str, Callable[[], None], Callable[[], None]]
 
 @pytest.fixture
 def files(tmp_path: Path) -> Files:
-    return open_place(str(tmp_path / "backup"))
+    return open_location(str(tmp_path / "backup"))
 
 
 def copy_sqlite(source: Path, target: Path) -> None:
@@ -98,7 +98,7 @@ async def test_a_store_that_went_back_and_repeated_nearly_the_same_writes_is_cop
         await client.put("a", b"kept")
         await put_often(client, 5)
         # Even the writes of a backup come again, at the same revisions.
-        other = open_place(str(tmp_path / "other"))
+        other = open_location(str(tmp_path / "other"))
         other.write("backup.json", files.read("backup.json"))
         assert (await take(client, other)).last == select(Catalog(files)).revision
         if is_compacted:
@@ -201,7 +201,7 @@ async def test_backups_that_follow_an_idle_store_stop_writing_to_it(
 
     async with (
         begin_backup(client, files) as first,
-        begin_backup(client, open_place(str(tmp_path / "other"))) as second,
+        begin_backup(client, open_location(str(tmp_path / "other"))) as second,
     ):
         chains = {backup: await backup.take() for backup in (first, second)}
         await client.put("a", b"1")

@@ -17,10 +17,10 @@ from raftstate._connect import connect
 from raftstate.admin.backup import bucket, writer
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import BucketFullError
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.errors import DataLossError, StorageError
-from tests.admin.backup.clouds import PLACES, READER, Cloud
+from tests.admin.backup.clouds import LOCATIONS, READER, Cloud
 from tests.admin.backup.sites import Site, done, orders
 from tests.support.commands import Run
 
@@ -68,7 +68,7 @@ def test_each_command_works(site: Site, cloud: Cloud, quirks: str, is_encrypted:
     assert any("/keys/" in path for path in cloud.files) is is_encrypted
     site.verify()
     site.restore()
-    done(site.run("restore", site.place, site.folder / "node", "--port", 0))
+    done(site.run("restore", site.location, site.folder / "node", "--port", 0))
     with connect(f"embedded:{site.folder / 'node'}") as restored:
         assert orders(restored) == orders(site.store)
     assert not [path for path in cloud.files if "claim" in path or "/reading/" in path]
@@ -76,7 +76,7 @@ def test_each_command_works(site: Site, cloud: Cloud, quirks: str, is_encrypted:
 
 def test_a_bucket_has_to_ask_for_a_checksum_only_once(cloud: Cloud) -> None:
     cloud.needs_checksum = True
-    files = open_place(PLACES["s3"])
+    files = open_location(LOCATIONS["s3"])
     assert files.create("a", b"1")
     files.write("b", b"2")
     assert [status for _, _, status in cloud.requests] == [400, 201, 201]
@@ -94,16 +94,16 @@ def test_a_bucket_has_to_ask_for_a_checksum_only_once(cloud: Cloud) -> None:
 def test_the_next_backup_can_be_restored_whichever_file_is_lost(
     site: Site, cloud: Cloud, kind: str, loss: str, name: str
 ) -> None:
-    site.place = PLACES[kind]
+    site.location = LOCATIONS[kind]
     site.back_up()
     site.store.put("large", os.urandom(50_000))  # so that no later backup merges this part, and reads it
     site.back_up()
-    note = cloud.files[f"/{kind}/a/place/backup.json"]
+    note = cloud.files[f"/{kind}/a/location/backup.json"]
     getattr(cloud, loss)(name)
     site.back_up()
     site.restore()
     assert site.chains()[-1]["readable"]
-    assert cloud.files[f"/{kind}/a/place/backup.json"] == note
+    assert cloud.files[f"/{kind}/a/location/backup.json"] == note
     assert len(site.chains()[-1]["backups"]) == (3 if name == "/backup.json" else 1)
 
 
@@ -113,7 +113,7 @@ def test_an_archived_copy_is_named_and_replaced(site: Site, cloud: Cloud) -> Non
     cloud.archive("/base-")
     assert "is archived" in site.restore(code=1)
     assert "is archived" in site.verify(1)
-    assert "is archived" in done(site.run("backup", "list", site.place))
+    assert "is archived" in done(site.run("backup", "list", site.location))
     assert "is archived" in site.back_up()
     assert [chain["readable"] for chain in site.chains()] == [False, True]
     assert "raftstate:" not in site.back_up("--keep", 1)
@@ -164,7 +164,7 @@ def test_another_store_does_not_begin_beside_a_key_file(site: Site, cloud: Cloud
     before, url = dict(cloud.files), f"sqlite:///{site.folder}/other.db"
     with connect(url) as other:
         other.put("a", b"")
-    assert "give another place" in done(site.run("backup", site.place, "--url", url), 1)
+    assert "give another location" in done(site.run("backup", site.location, "--url", url), 1)
     assert cloud.files == before
 
 
@@ -185,7 +185,7 @@ def test_keep_spares_the_last_backup_that_can_be_read(site: Site, cloud: Cloud) 
 
 
 @pytest.mark.gate
-def test_a_place_in_which_everything_is_archived_is_not_taken_for_an_empty_one(
+def test_a_location_in_which_everything_is_archived_is_not_taken_for_an_empty_one(
     site: Site, cloud: Cloud
 ) -> None:
     site.back_up()
@@ -223,18 +223,18 @@ def test_each_backup_writes_backup_json_again_or_warns(site: Site, cloud: Cloud)
     site.back_up()
     cloud.requests.clear()
     site.back_up()
-    assert cloud.requests.count(("PUT", "/s3/a/place/backup.json", 201)) == 1
+    assert cloud.requests.count(("PUT", "/s3/a/location/backup.json", 201)) == 1
     cloud.is_fixed = lambda path: path.endswith("backup.json")
     assert "keep backup.json out of rules that expire or archive files" in site.back_up()
     site.restore()
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("kind", PLACES)
+@pytest.mark.parametrize("kind", LOCATIONS)
 def test_a_bucket_that_replaces_no_file_is_refused_with_the_reason(
     site: Site, cloud: Cloud, kind: str
 ) -> None:
-    site.place, cloud.is_fixed = PLACES[kind], lambda path: True
+    site.location, cloud.is_fixed = LOCATIONS[kind], lambda path: True
     last_line = site.back_up(code=1).splitlines()[-1]
     assert "must let a backup write, replace and delete its files" in last_line
 
@@ -341,7 +341,7 @@ def test_a_full_bucket_is_known_by_its_answer(
     monkeypatch.setattr(bucket, "_RETRY_S", 0)
     cloud.full = answer
     with pytest.raises(BucketFullError, match="a lower --keep"):
-        open_place(PLACES["s3"]).write("a", b"1")
+        open_location(LOCATIONS["s3"]).write("a", b"1")
     assert len(cloud.requests) == 1
 
 
@@ -402,9 +402,9 @@ def test_a_backup_fails_if_a_bucket_stays_full(
     assert [chain["readable"] for chain in site.chains()] == [True]
 
 
-@pytest.mark.parametrize("kind", ["folder", *PLACES])
+@pytest.mark.parametrize("kind", ["folder", *LOCATIONS])
 def test_a_probe_calls_an_emptied_file_damaged(cloud: Cloud, tmp_path: Path, kind: str) -> None:
-    files = open_place(PLACES.get(kind, str(tmp_path)))
+    files = open_location(LOCATIONS.get(kind, str(tmp_path)))
     files.write("a", b"")
     with pytest.raises(DataLossError, match="a is damaged: it is empty"):
         files.probe("a")
@@ -419,7 +419,7 @@ OBSTORE_ATTEMPTS = 11
 @pytest.mark.parametrize("status", [429, 503])
 @pytest.mark.parametrize("request_to", ["write", "read", "probe", "list", "remove"])
 def test_a_throttled_request_is_sent_until_it_succeeds(cloud: Cloud, status: int, request_to: str) -> None:
-    files = open_place(PLACES["s3"])
+    files = open_location(LOCATIONS["s3"])
     files.write("a", b"1")
     cloud.throttled = [status] * (OBSTORE_ATTEMPTS + 1)
     getattr(files, request_to)(*(("a", b"2") if request_to == "write" else ("a",)))
@@ -433,7 +433,7 @@ def test_throttling_fails_a_request_after_the_stated_time(
     monkeypatch.setattr(bucket, "_RETRY_S", 0)
     cloud.throttled = [503] * 100
     with pytest.raises(StorageError, match=r"SlowDown\. The bucket was busy for 0 s"):
-        open_place(PLACES["s3"]).read("a")
+        open_location(LOCATIONS["s3"]).read("a")
 
 
 @pytest.mark.slow
@@ -464,7 +464,7 @@ def test_a_refused_connection_is_not_waited_for(cloud: Cloud, monkeypatch: pytes
         closed.bind(("127.0.0.1", 0))
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{closed.getsockname()[1]}")
         with pytest.raises(StorageError, match="error sending request: Connection refused"):
-            Catalog(open_place(PLACES["s3"])).place()
+            Catalog(open_location(LOCATIONS["s3"])).location()
 
 
 def test_an_error_says_that_the_server_has_no_tls(cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -479,5 +479,5 @@ def test_an_error_says_that_the_server_has_no_tls(cloud: Cloud, monkeypatch: pyt
         server = threading.Thread(target=answer, daemon=True)
         server.start()
         with pytest.raises(StorageError, match="doesn't speak TLS"):
-            open_place(PLACES["s3"]).read("a")
+            open_location(LOCATIONS["s3"]).read("a")
         server.join()

@@ -17,23 +17,23 @@ from raftstate.admin.backup.into.restore_into import restore_into
 from raftstate.admin.backup.layout import (
     BackupRecord,
     Chain,
+    LocationNote,
     Moment,
     Part,
     PartNote,
-    PlaceNote,
     base_name,
     changes_name,
     pack,
     unseal,
 )
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.admin.backup.reader import Selection, read_parts, select, verify
 from raftstate.errors import DataLossError, OutOfRangeError, StorageError
 
 
 @pytest.fixture
 def catalog(tmp_path: Path) -> Catalog:
-    catalog = Catalog(open_place(str(tmp_path / "place")))
+    catalog = Catalog(open_location(str(tmp_path / "location")))
     catalog.claim(7)
     return catalog
 
@@ -148,7 +148,7 @@ def test_backups_can_be_restored_without_backup_json(
     chains, (problem,) = verify(catalog)
     assert len(chains) == 2
     assert "backup.json is" in problem
-    with pytest.raises(DataLossError, match="can be restored, but new backups need another place"):
+    with pytest.raises(DataLossError, match="can be restored, but new backups need another location"):
         catalog.claim(7)
 
 
@@ -157,7 +157,7 @@ def test_a_flipped_bit_in_a_list_is_reported_as_damage(
     catalog: Catalog, overlapping: tuple[Chain, Chain]
 ) -> None:
     """Some bits make the file no longer UTF-8, for which msgspec has another error."""
-    for path, kind in (("backup.json", PlaceNote), (overlapping[0].file("chain"), Chain)):
+    for path, kind in (("backup.json", LocationNote), (overlapping[0].file("chain"), Chain)):
         whole = catalog.files.read(path)
         assert whole is not None
         for bit in range(len(whole) * 8):
@@ -233,7 +233,7 @@ def test_the_files_of_an_old_backup_are_removed_in_parallel(
     assert not catalog.files.list(overlapping[0].folder)
 
 
-def test_a_place_that_still_lists_a_removed_file_raises_an_error(
+def test_a_location_that_still_lists_a_removed_file_raises_an_error(
     catalog: Catalog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     chain = Chain(cluster_id=7, writer=1, base_revision=10, base_time_ms=1_000)

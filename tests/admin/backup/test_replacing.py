@@ -18,7 +18,7 @@ from raftstate.admin.backup import writer
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain
 from raftstate.admin.backup.locations import Files, NoRoomError
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.admin.backup.reader import Selection, read_parts, select, verify
 from raftstate.admin.backup.writer import Backup, begin_backup
 from raftstate.client import AsyncClient
@@ -180,7 +180,7 @@ async def test_the_old_chain_stays_if_history_is_compacted_during_a_new_copy(
 async def test_the_old_chain_gets_the_changes_if_there_is_no_room_for_a_new_copy(
     client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left: str
 ) -> None:
-    files, told = open_place(str(tmp_path / "backup")), []
+    files, told = open_location(str(tmp_path / "backup")), []
     await client.put_many((f"k{number}", os.urandom(100)) for number in range(50))
     old = await take(client, files)
     used, write = sum(len(files.read(path)) for path in files.list()), files.write
@@ -211,7 +211,7 @@ async def test_the_old_chain_gets_the_changes_if_there_is_no_room_for_a_new_copy
 async def test_the_first_copy_is_continued_when_there_is_room_again(
     client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    files = open_place(str(tmp_path / "backup"))
+    files = open_location(str(tmp_path / "backup"))
     await client.put_many((f"k{number}", b"x" * 100) for number in range(50))
     begun = []
     with monkeypatch.context() as patch:
@@ -239,7 +239,7 @@ class DyingFiles:
 
     def __init__(self, files: Files, dies_at: int, *, is_done: bool) -> None:
         self.changes, self._dies_at, self._is_done = 0, dies_at, is_done
-        self._lock, self._catalog, self._last = threading.Lock(), Catalog(open_place(files.name)), 0
+        self._lock, self._catalog, self._last = threading.Lock(), Catalog(open_location(files.name)), 0
         self._write, self._remove = files.write, files.remove
 
     def write(self, path: str, content: bytes) -> None:
@@ -286,13 +286,13 @@ async def replace_and_die(client: AsyncClient, files: Files, dies_at: int, *, is
             await asyncio.sleep(0.003)
 
     with pytest.MonkeyPatch.context() as patch:
-        place = open_place(files.name)
-        dying = DyingFiles(place, dies_at, is_done=is_done)
-        patch.setattr(place, "write", dying.write)
-        patch.setattr(place, "remove", dying.remove)
+        location = open_location(files.name)
+        dying = DyingFiles(location, dies_at, is_done=is_done)
+        patch.setattr(location, "write", dying.write)
+        patch.setattr(location, "remove", dying.remove)
         writing = asyncio.create_task(write())
         with suppress(StorageError):
-            async with begin_backup(client, place) as backup:
+            async with begin_backup(client, location) as backup:
                 await backup.take(full=True, store_s=0.01)
         writing.cancel()
         await asyncio.wait([writing])
@@ -305,7 +305,7 @@ async def replace_and_die(client: AsyncClient, files: Files, dies_at: int, *, is
 async def test_no_stored_revision_is_lost_if_a_copy_is_interrupted_anywhere(
     client: AsyncClient, tmp_path: Path, seed: int
 ) -> None:
-    draw, files = random.Random(seed), open_place(str(tmp_path / "backup"))
+    draw, files = random.Random(seed), open_location(str(tmp_path / "backup"))
     await client.put_many((f"k{number}", b"x" * 100) for number in range(50))
     await take(client, files)
     changes = await replace_and_die(client, files, 1_000_000, is_done=False)

@@ -23,7 +23,7 @@ from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.into.restore_into import RestoredKeys, restore_into
 from raftstate.admin.backup.into.row_writer import RowWriter
 from raftstate.admin.backup.locations import Files
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.admin.backup.reader import select, verify
 from raftstate.admin.offline import row_sorter
 from raftstate.admin.offline.restore import check_target, restore
@@ -175,7 +175,7 @@ async def test_revisions_go_on_above_those_of_a_cluster_that_was_restored_twice(
         restored(source, tmp_path / f"restored-{later_s}")
         async with connect_async(f"embedded:{tmp_path / f'restored-{later_s}'}") as store:
             given_out.append((await store.put("a", b"1")).revision)
-            source = open_place(str(tmp_path / "its own"))
+            source = open_location(str(tmp_path / "its own"))
             if later_s == 0:
                 await take(store, source)
             else:

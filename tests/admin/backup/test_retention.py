@@ -14,7 +14,7 @@ from raftstate.admin.backup import retention, writer
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Moment
 from raftstate.admin.backup.locations import Files, RefusedError
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.admin.backup.reader import select
 from raftstate.admin.backup.retention import kept_points
 from raftstate.client import AsyncClient
@@ -47,8 +47,8 @@ def set_day(monkeypatch: pytest.MonkeyPatch, day: float) -> None:
     monkeypatch.setattr(writer, "time", clock)
 
 
-def days_by_chain(place: Path) -> list[list[float]]:
-    chains = Catalog(open_place(str(place))).chains()
+def days_by_chain(location: Path) -> list[list[float]]:
+    chains = Catalog(open_location(str(location))).chains()
     return [[point.time_ms / DAY_MS for point in chain.points] for chain in chains]
 
 
@@ -56,19 +56,19 @@ def days_by_chain(place: Path) -> list[list[float]]:
 def test_restarts_of_a_service_push_out_no_backup_of_an_earlier_day(
     url: str, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    place = tmp_path / "backup"
+    location = tmp_path / "backup"
 
     def start(day: float, *options: str) -> None:
         set_day(monkeypatch, day)
-        done(run("backup", place, "--url", url, "--every", "1d", "--keep", 3, *options))
+        done(run("backup", location, "--url", url, "--every", "1d", "--keep", 3, *options))
 
     for day in (1, 2, 3):
         start(day, "--full")
     for day in (3.25, 3.5, 3.75):
         start(day)
-    assert days_by_chain(place) == [[1], [2], [3, 3.25, 3.5, 3.75]]
+    assert days_by_chain(location) == [[1], [2], [3, 3.25, 3.5, 3.75]]
     start(4)
-    assert days_by_chain(place) == [[2], [3, 3.25, 3.5, 3.75, 4]]
+    assert days_by_chain(location) == [[2], [3, 3.25, 3.5, 3.75, 4]]
 
 
 @pytest.mark.parametrize("every_s", [0, DAY_S])
@@ -82,17 +82,17 @@ def test_the_list_of_a_chain_stops_growing_and_all_its_revisions_stay(
     url: str, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(retention, "POINTS_LISTED", 3)
-    place = tmp_path / "backup"
+    location = tmp_path / "backup"
     for day in (1, 2, 3, 3.25, 3.5, 3.75):
         set_day(monkeypatch, day)
-        done(run("backup", place, "--url", url, "--every", "1d", "--keep", 2))
-    assert days_by_chain(place) == [[2, 3.25, 3.5, 3.75]]
-    catalog = Catalog(open_place(str(place)))
+        done(run("backup", location, "--url", url, "--every", "1d", "--keep", 2))
+    assert days_by_chain(location) == [[2, 3.25, 3.5, 3.75]]
+    catalog = Catalog(open_location(str(location)))
     first = catalog.chains()[0].base_revision
     assert select(catalog, first).revision == first
     set_day(monkeypatch, 4)
-    done(run("backup", place, "--url", url))
-    assert days_by_chain(place) == [[2, 3.25, 3.5, 3.75, 4]]
+    done(run("backup", location, "--url", url))
+    assert days_by_chain(location) == [[2, 3.25, 3.5, 3.75, 4]]
 
 
 @pytest.mark.gate

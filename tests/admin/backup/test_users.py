@@ -11,7 +11,7 @@ import pytest
 from raftstate._connect import connect
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import Files
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.admin.backup.reader import select
 from raftstate.admin.backup.writer import begin_backup
 from raftstate.admin.offline.check import check
@@ -74,7 +74,7 @@ def test_each_of_three_restored_nodes_is_closed(closed: Closed) -> None:
         )
         for id in (1, 2, 3)
     )
-    catalog = Catalog(open_place(str(closed.folder / "backup")))
+    catalog = Catalog(open_location(str(closed.folder / "backup")))
     config = ClusterConfig(cluster_id=7, members=members)
     restore(catalog, select(catalog), closed.folder / "new", config, is_beside=True)
     with LocalCluster(closed.folder / "new") as cluster:
@@ -88,7 +88,7 @@ def test_each_of_three_restored_nodes_is_closed(closed: Closed) -> None:
 @pytest.mark.gate
 def test_an_earlier_time_has_its_own_data_and_the_newest_users(closed: Closed) -> None:
     closed.back_up("--open")
-    catalog = Catalog(open_place(str(closed.folder / "backup")))
+    catalog = Catalog(open_location(str(closed.folder / "backup")))
     [first] = catalog.chains()
     assert (first.format_version, first.users) == (1, None)
     closed.back_up("--full", "--open")

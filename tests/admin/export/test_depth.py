@@ -12,7 +12,7 @@ import pytest
 import raftstate
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.models.codec.nesting import LEVELS_MAX, allowing_levels
-from tests.admin.export.things import STATES
+from tests.admin.export.objects import STATES
 from tests.support.commands import Result
 from tests.support.nested import LEVELS as PLAIN_LEVELS
 from tests.support.nested import nested

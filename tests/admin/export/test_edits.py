@@ -19,7 +19,7 @@ from raftstate.models.base import records
 from raftstate.models.base.tuples import pack
 from raftstate.models.codec import codec
 from tests.admin.export.conftest import Place
-from tests.admin.export.things import ODD, embed
+from tests.admin.export.objects import ODD, embed
 from tests.system.docs.pages import blocks
 
 CHAT = b'{"type": "conversation", "name": "c"}\n{"type": "message", "of": "c", "content": "hi"}\n'

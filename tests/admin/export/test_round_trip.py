@@ -31,7 +31,7 @@ from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.web_session.rows import SessionRecord
 from raftstate.models.workflow.runs import RunRecord
 from tests.admin.export.conftest import Place
-from tests.admin.export.things import ODD, fill, seen
+from tests.admin.export.objects import ODD, fill, seen
 from tests.models.engines import Engines
 from tests.support import threads
 from tests.support.commands import Run

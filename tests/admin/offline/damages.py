@@ -5,7 +5,7 @@
 Each seed flips a bit or zeroes a block in a copy of the store. Then these must hold:
 
 - A backup that exits with 0 has all keys.
-- `recover` saves each thing whose rows can still be read, and names each thing that it changes.
+- `recover` saves each object whose rows can still be read, and names each object that it changes.
 - No old value and no deleted key comes back.
 - No step runs again by itself. After a retry, a step has the idempotency key that it had.
 """
@@ -27,13 +27,13 @@ from unittest.mock import patch
 
 import raftstate
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.admin.backup.reader import read_parts, select
 from raftstate.admin.offline.recover import recover
 from raftstate.admin.offline.sqlite_file import recover_file
 from raftstate.cli import main
 from raftstate.models.base.tuples import unpack
-from raftstate.models.things.things import Things
+from raftstate.models.objects.registry import Objects
 from raftstate.server.machine.rows import layout
 from raftstate.server.machine.rows.tables import Table
 from tests.admin.offline.folders import cut_power, rows_of, state_file
@@ -113,8 +113,8 @@ class Origin:
         with raftstate.connect(url_of(engine, folder), timeout=60) as store:
             fill(store)
             self.values = {pair.key: pair.value for pair in store.scan()}
-            self.things = Things(store._async)
-            self.holders = store._run(self.things.holders(self.values))
+            self.objects = Objects(store._async)
+            self.holders = store._run(self.objects.holders(self.values))
         self.effects = dict(effects)
         if engine == "folder":  # otherwise the log and the free pages have a copy of each row
             recover(folder)
@@ -154,7 +154,7 @@ def check_backup(origin: Origin, folder: Path) -> Counter[str]:
     place = str(folder.with_name("backup"))
     if command("backup", place, "--url", url_of(origin.engine, copy)):
         return Counter(["backups that failed"])
-    catalog = Catalog(open_place(place))
+    catalog = Catalog(open_location(place))
     saved = {each.key: each.value for part in read_parts(catalog, select(catalog)) for each in part.records}
     return Counter(
         ["whole backups" if origin.values.items() <= saved.items() else "FAULT: a backup lacks keys"]
@@ -165,16 +165,16 @@ def check_rows(origin: Origin, store, hit: set[bytes], report: str) -> Counter[s
     values, found = {pair.key: pair.value for pair in store.scan()}, Counter[str]()
     damaged = {origin.holders.get(key) for key in hit}
     for key, value in origin.values.items():
-        thing = origin.holders.get(key)
+        obj = origin.holders.get(key)
         if values.get(key) == value:
             continue
-        if origin.things.stands_alone(key):
+        if origin.objects.stands_alone(key):
             is_whole, is_named = key not in hit, key.startswith(b"\x07") or key.decode() in report
-        elif thing is None or (key in values and thing.kind == "job" and unpack(key)[2] == "record"):
+        elif obj is None or (key in values and obj.kind == "job" and unpack(key)[2] == "record"):
             continue  # lists are rebuilt, and a job moves on if one before it or below it is lost
         else:
-            is_whole, is_named = thing not in damaged, str(thing) in report
-        found["FAULT: a whole thing is not saved"] |= is_whole
+            is_whole, is_named = obj not in damaged, str(obj) in report
+        found["FAULT: a whole object is not saved"] |= is_whole
         found["FAULT: a loss is not named"] |= not is_named
     is_old = any(key.startswith(b"deleted/") or value == b"old" for key, value in values.items())
     return found + Counter({"FAULT: an old value came back": is_old})

@@ -18,10 +18,10 @@ import pytest
 
 import raftstate
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.admin.backup.reader import select
 from raftstate.protocol.backup_note import PREFIX
-from tests.admin.backup.places import saved
+from tests.admin.backup.locations import saved
 from tests.engines.postgres.shop import Database, Shop, start_clients
 from tests.support.postgres_server import ON_POSTGRES, needs_pgbouncer
 from tests.support.waiting import until, until_async
@@ -124,7 +124,7 @@ class Backups:
         self.codes: Counter[int] = Counter()
 
     def revision(self) -> int:
-        return select(Catalog(open_place(str(self._folder)))).revision
+        return select(Catalog(open_location(str(self._folder)))).revision
 
     async def start(self, url: str, *options: str) -> asyncio.subprocess.Process:
         command = "-m", "raftstate", "backup", self._folder, "--url", url, *options
@@ -147,7 +147,7 @@ class Backups:
     def _note(self, code: int) -> bool:
         self.codes[code] += 1
         if code == 0:
-            self.restorable.append((self.revision(), saved(open_place(str(self._folder)))))
+            self.restorable.append((self.revision(), saved(open_location(str(self._folder)))))
         return code == 0
 
 

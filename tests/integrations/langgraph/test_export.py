@@ -21,7 +21,7 @@ from langgraph.types import Command, interrupt
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.integrations.langgraph import RaftSaver, RaftStore
 from tests.admin.export.conftest import Place
-from tests.admin.export.things import ODD, embed
+from tests.admin.export.objects import ODD, embed
 from tests.support.commands import Run
 
 THREAD = {"configurable": {"thread_id": "t", "owner": "ann"}}

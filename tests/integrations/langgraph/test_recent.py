@@ -76,11 +76,11 @@ async def put(saver: AsyncRaftSaver, thread: str, *values: Any) -> None:
 
 
 def kept_threads(saver: AsyncRaftSaver) -> set[str]:
-    return {place.thread for place in saver._threads.recent._places}
+    return {namespace.thread for namespace in saver._threads.recent._namespaces}
 
 
 def has_secret(saver: AsyncRaftSaver) -> bool:
-    places = saver._threads.recent._places.values()
+    places = saver._threads.recent._namespaces.values()
     return any(
         SECRET.encode() in data for each in places for data in (each.loaded.state, *each.chunks.values())
     )
@@ -156,7 +156,7 @@ async def test_the_cache_keeps_its_limit_in_real_bytes(
         time.sleep(0.01)  # noqa: ASYNC251  # a thread that already waits would use the former interval
         gc.collect()
         before_bytes = tracemalloc.get_traced_memory()[0]
-        saver._threads.recent = reading.RecentPlaces()
+        saver._threads.recent = reading.RecentNamespaces()
         gc.collect()
         freed_bytes = before_bytes - tracemalloc.get_traced_memory()[0]
     finally:
@@ -226,7 +226,7 @@ async def test_an_idle_saver_drops_only_the_threads_that_were_idle_for_long(
     await put(saver, "idle", SECRET)
     await put(saver, "live", 1)
     assert has_secret(saver)
-    next(iter(saver._threads.recent._places.values())).used_s -= plaintext.IDLE_S
+    next(iter(saver._threads.recent._namespaces.values())).used_s -= plaintext.IDLE_S
     await until_async(lambda: not has_secret(saver))
     assert kept_threads(saver) == {"live"}
 

@@ -21,7 +21,7 @@ from raftstate.models.base import scan, ttl
 from raftstate.models.base.tuples import pack, unpack
 from raftstate.models.maintenance import langgraph_expiry
 from raftstate.models.maintenance.langgraph_expiry import ThreadExpiry
-from raftstate.models.things.upkeep import upkeep
+from raftstate.models.objects.upkeep import upkeep
 from raftstate.protocol.operations import Put
 from tests.models.memory_store import MemoryStore, StoppedError
 from tests.models.older import Clock, OlderConversation, older_workflow

@@ -9,8 +9,8 @@ import pytest
 
 from raftstate.models import AsyncConversation, AsyncMemory
 from raftstate.models.base.tuples import unpack
-from raftstate.models.things.forget_plain import forget_plain
-from raftstate.models.things.upkeep import upkeep
+from raftstate.models.objects.forget_plain import forget_plain
+from raftstate.models.objects.upkeep import upkeep
 from tests.models.memory.memories import texts
 from tests.models.memory_store import MemoryStore
 

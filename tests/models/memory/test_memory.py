@@ -16,7 +16,7 @@ import raftstate
 from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgumentError, OutOfRangeError
 from raftstate.models import AsyncConversation, AsyncMemory
 from raftstate.models.memory.rows import owners
-from raftstate.models.things.upkeep import upkeep
+from raftstate.models.objects.upkeep import upkeep
 from tests.models.memory import memories
 from tests.models.memory.memories import Clock, embed, texts
 from tests.models.memory_store import MemoryStore, StoppedError

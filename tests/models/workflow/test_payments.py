@@ -44,7 +44,7 @@ def key_of(workflow):
 
 
 def numbers(store):
-    return store.range(prefix=pack((lives.PLACE,))).kvs
+    return store.range(prefix=pack((lives.PREFIX,))).kvs
 
 
 def skip_days(monkeypatch, days):
@@ -343,7 +343,7 @@ def test_a_user_who_may_not_read_the_number_runs_steps_but_gets_no_key(store, mo
     read_life = lives.read_life
 
     async def refuse(store, key, timeout=None):
-        if key.startswith(pack((lives.PLACE,))):
+        if key.startswith(pack((lives.PREFIX,))):
             raise raftstate.PermissionDeniedError("the user lacks the right")
         return await read_life(store, key, timeout)
 

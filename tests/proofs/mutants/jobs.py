@@ -82,7 +82,7 @@ MUTANTS = (
         203,
         "a move to encryption leaves a job that ran meanwhile under the store's key, so a forget misses it",
         Edit(
-            "raftstate/models/things/encrypt_rows.py",
+            "raftstate/models/objects/encrypt_rows.py",
             'kind == "queue" and (is_clear or row.owner is None)',
             'kind == "queue" and is_clear',
         ),

@@ -45,9 +45,9 @@ MUTANTS = (
     ),
     Mutant(
         122,
-        "a queue goes to the front of the line for a worker's free places",
+        "a queue goes to the front of the line for a worker's free slots",
         Edit(
-            "raftstate/models/queue/worker/places.py",
+            "raftstate/models/queue/worker/slots.py",
             "self._line.append(runner)",
             "self._line.insert(0, runner)",
         ),
@@ -57,7 +57,9 @@ MUTANTS = (
         167,
         "a replay that leaves its order lets recorded calls overtake a new one",
         Edit(
-            f"{_RUN}/journal/delivery.py", "call.is_early = place > former.reached", "call.is_early = False"
+            f"{_RUN}/journal/delivery.py",
+            "call.is_early = position > former.reached",
+            "call.is_early = False",
         ),
         caught_by="test_the_winner_of_a_race_stays_the_winner_although_it_gets_a_new_wait",
     ),

@@ -13,7 +13,7 @@ import pytest
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain
 from raftstate.admin.backup.locations import RefusedError
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.errors import StorageError
 from tests.admin.backup.sites import Site
 from tests.real.buckets.servers import ACTIONS, BUCKET, LIFECYCLE, Minio, Seaweed, Server
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.processes
 
 @contextmanager
 def backing_up(site: Site, *options: str) -> Iterator[subprocess.Popen[str]]:
-    command = [sys.executable, "-m", "raftstate", "backup", site.place, "--url", site.url, *options]
+    command = [sys.executable, "-m", "raftstate", "backup", site.location, "--url", site.url, *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
         try:
             yield process
@@ -36,7 +36,7 @@ def back_up_and_prune(site: Site, server: Server) -> None:
     assert "raftstate:" not in site.back_up() + site.back_up() + site.back_up("--full")
     assert [len(chain["backups"]) for chain in site.chains()] == [2, 1]
     assert "raftstate:" not in site.back_up("--keep", 1) + site.verify() + site.restore()
-    [chain] = Catalog(open_place(site.place)).chains()
+    [chain] = Catalog(open_location(site.location)).chains()
     keys = [f"keys/{chain.writer:020}-{copy}" for copy in "ab"]
     needed = ["backup.json", chain.file("chain"), *map(chain.path, chain.parts), *keys]
     assert set(server.sizes()) == {f"app/{path}" for path in needed}
@@ -52,7 +52,7 @@ def test_the_manuals_policy_is_enough_and_ends_at_its_folder(
     site: Site, server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     back_up_and_prune(site, server)
-    outside = open_place(f"s3://{BUCKET}")
+    outside = open_location(f"s3://{BUCKET}")
     for request in (outside.read, outside.remove, lambda path: outside.write(path, b"")):
         with pytest.raises(RefusedError):
             request("probe")
@@ -73,7 +73,7 @@ def test_each_right_is_needed_and_its_lack_does_no_damage(
     for action, verb in zip(ACTIONS, ("list", "read", "write", "remove"), strict=True):
         server.log_in(action.replace("s3:", "no"), monkeypatch)
         last_line = site.back_up("--keep", 1, code=1).splitlines()[-1]
-        assert f"can't {verb} {site.place}/" in last_line
+        assert f"can't {verb} {site.location}/" in last_line
         assert "Access Denied" in last_line
         server.log_in("writer", monkeypatch)
         assert "raftstate:" not in site.verify() + site.back_up() + site.restore()
@@ -109,7 +109,7 @@ def test_backups_work_under_object_lock(site: Site, server: Server) -> None:
 
 @pytest.mark.slow
 def test_a_service_works_with_versions_and_the_manuals_lifecycle_rule(site: Site, server: Server) -> None:
-    s3, catalog = server.s3, Catalog(open_place(site.place))
+    s3, catalog = server.s3, Catalog(open_location(site.location))
     s3.put_bucket_versioning(Bucket=BUCKET, VersioningConfiguration={"Status": "Enabled"})
     s3.put_bucket_lifecycle_configuration(Bucket=BUCKET, LifecycleConfiguration=LIFECYCLE)
     assert s3.get_bucket_lifecycle_configuration(Bucket=BUCKET)["Rules"] == LIFECYCLE["Rules"]

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftstate import AsyncClient, connect_async
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.server.node.files import checkpoints, erase
 from tests.admin.backup.conftest import restored, take
 from tests.support.waiting import until_async
@@ -29,7 +29,7 @@ async def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
 
 
 async def test_a_backup_and_its_next_part_have_the_last_write(store: AsyncClient, tmp_path: Path) -> None:
-    files = open_place(str(tmp_path / "backup"))
+    files = open_location(str(tmp_path / "backup"))
     for value in (b"in the base", b"in a later part"):
         written = await store.put("k", value)
         assert (await take(store, files)).last >= written.revision

@@ -14,14 +14,14 @@ from pathlib import Path
 import pytest
 
 import raftstate
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.encryption import managing, migration
 from raftstate.encryption.key_rows import KEYS, Wrapped, decode
 from raftstate.encryption.keyring import new_master_key
 from raftstate.supervisor import LocalCluster
-from tests.admin.backup.places import holding
+from tests.admin.backup.locations import holding
 from tests.encryption.conftest import MASTERS, keyring
-from tests.encryption.things import add_without_owner, fill, seen
+from tests.encryption.objects import add_without_owner, fill, seen
 from tests.support.etcd_server import EtcdServer, needs_etcd
 from tests.system.processes.erasing import files_with, until_erased
 
@@ -67,7 +67,7 @@ def test_no_file_log_backup_or_memory_has_a_text_and_no_backup_gives_a_forgotten
         store.queue("q").add("secret of nobody")
         revision = store.put("a visible name", b"secret of nobody").revision
         assert run("backup", place, "--url", cluster.url).code == 0
-        his, key, files = seen(store, "his", BOB), wrapped_key(raw, store, "hers"), open_place(str(place))
+        his, key, files = seen(store, "his", BOB), wrapped_key(raw, store, "hers"), open_location(str(place))
 
         # The name of a row shows that each search works.
         wanted = (b"a visible name", *HIDDEN, MASTERS["first"])

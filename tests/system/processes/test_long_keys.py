@@ -20,7 +20,7 @@ from raftstate import (
     connect,
 )
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.admin.backup.reader import select
 from raftstate.admin.offline.check import check
 from raftstate.server.node.watch.pending import WatchLimits
@@ -105,7 +105,7 @@ def test_a_backup_follows_long_keys_and_restores_them(tmp_path: Path, run: Run) 
     place = tmp_path / "backup"
 
     def chain():
-        return select(Catalog(open_place(str(place)))).chain
+        return select(Catalog(open_location(str(place)))).chain
 
     with (
         LocalCluster(tmp_path / "old", nodes=1, port=0) as cluster,

@@ -169,7 +169,7 @@ class Program:
     async def _bare(self) -> int:
         """Return how many memories have no embedding."""
         rows = self._store.memory(self.owner)._rows
-        await rows.find_place()
+        await rows.find_prefix()
         records, vectors = [
             await self._store.range(*rows.span(it), count_only=True) for it in ("record", "vector")
         ]

@@ -1,6 +1,6 @@
-"""Copies things and keys into a running store, from a backup or from another running store.
+"""Copies objects and keys into a running store, from a backup or from another running store.
 
-A "thing" is one object of a model with all its rows, such as a job or a conversation; see `models.things`.
+An object, such as a job or a conversation, is copied with all its rows; see `models.objects`.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from typing import NamedTuple
 from raftstate._util.logs import hiding_logger
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.endings import JOBS, SESSIONS, Endings
+from raftstate.admin.backup.into.restore_objects import ObjectRestorer
 from raftstate.admin.backup.into.restore_sealed import NEEDS_KEYS, SealedRestorer
-from raftstate.admin.backup.into.restore_things import ThingRestorer
 from raftstate.admin.backup.into.revisions import raise_revision
 from raftstate.admin.backup.into.row_writer import RestoredKeys, RowWriter
 from raftstate.admin.backup.key_file_writer import has_had_keys
@@ -39,18 +39,18 @@ from raftstate.errors import (
 from raftstate.models.base.store import Row, Store, load_keys
 from raftstate.models.base.tuples import pack
 from raftstate.models.maintenance.langgraph_lists import force_checks
-from raftstate.models.things.kinds import WebSessions
-from raftstate.models.things.things import PLACES, Things
+from raftstate.models.objects.kinds import WebSessions
+from raftstate.models.objects.registry import PREFIXES, Objects
 from raftstate.protocol import wrapped_keys
 
 log = hiding_logger(__name__)
 
-_MODEL_PREFIXES = tuple(pack((place,)) for place in PLACES)
+_MODEL_PREFIXES = tuple(pack((prefix,)) for prefix in PREFIXES)
 _LOGS = pack(("log",))
 
 
 class Choice(NamedTuple):
-    """Narrows a restore to the things with these `names`, as KIND:NAME, or to what an `owner` has."""
+    """Narrows a restore to the objects with these `names`, as KIND:NAME, or to what an `owner` has."""
 
     names: tuple[str, ...] = ()
     owner: str | None = None
@@ -80,7 +80,7 @@ async def restore_into(
 ) -> RestoredKeys:
     """Write the keys with a prefix to the cluster, as they were at a revision.
 
-    If a key belongs to a thing, such as a job or a chat, the whole thing is restored.
+    If a key belongs to an object, such as a job or a chat, the whole object is restored.
 
     Keys with a lease keep the time that they have left. Locks are skipped, and so are the cluster's notes
     about its own backups. What has ended since stays so; see `endings`. For encryption keys, see
@@ -91,15 +91,15 @@ async def restore_into(
         catalog: the catalog of the backup.
         selection: the chain and the revision to copy from.
         prefix: the prefix of the keys; an empty one matches all.
-        overwrite: also replace things and keys that exist in the cluster.
-        choice: restore only these things.
+        overwrite: also replace objects and keys that exist in the cluster.
+        choice: restore only these objects.
         with_keys: a client of the same cluster with the master keys, if there are any.
         raises_revision: first raise the cluster's revision above the backup's newest; see `revisions`.
 
     Raises:
         DataLossError: a part of the backup is missing or damaged; nothing was written.
-        FailedPreconditionError: the things can't be identified without the master keys, or the revision can't
-            be raised; nothing was written.
+        FailedPreconditionError: the objects can't be identified without the master keys, or the revision
+            can't be raised; nothing was written.
         RaftstateError: as `AsyncClient.put`. Some keys may have been written; call again to copy the rest.
     """
     leases = LeaseEnds(selection.revision)
@@ -122,7 +122,7 @@ async def restore_into(
         newest = max(chain.last for chain in (selection.chain, *catalog.chains()))
         await raise_revision(client, newest)
     if selection.keys is not None:
-        key_file = selection.keys.place_id, selection.keys.revision
+        key_file = selection.keys.location_id, selection.keys.revision
         await _restore_encryption_keys(writer, selection.keys.records, prefix, choice, key_file)
     prefixes = _prefixes_to_read(prefix)
     parts = read_parts(catalog, selection)
@@ -192,10 +192,10 @@ async def _has_had_keys(client: AsyncClient) -> bool:
 
 
 def _prefixes_to_read(prefix: bytes) -> tuple[bytes, ...]:
-    """Return the prefixes to read. A thing has rows under several prefixes."""
+    """Return the prefixes to read. An object has rows under several prefixes."""
     if prefix.startswith(_MODEL_PREFIXES):
         return _MODEL_PREFIXES
-    others = tuple(place for place in _MODEL_PREFIXES if not place.startswith(prefix))
+    others = tuple(key_prefix for key_prefix in _MODEL_PREFIXES if not key_prefix.startswith(prefix))
     return (prefix,) if others == _MODEL_PREFIXES else (prefix, *others)
 
 
@@ -217,26 +217,26 @@ async def _write_all(
 ) -> None:
     client = writer.client
     try:
-        with closing(SavedRows(Things(client), prefix)) as saved:
+        with closing(SavedRows(Objects(client), prefix)) as saved:
             for record in source.records:
                 saved.apply(record)
             if choice == EVERYTHING:
                 writer.done.leased = saved.count_leased()
             if not await _check_encryption_keys(writer, saved):
                 return
-            endings = Endings(saved, Things(client), source.revision)
+            endings = Endings(saved, Objects(client), source.revision)
             await source.follow(endings)
             await _drop_sessions(writer, saved, endings, choice)
-            if choice == EVERYTHING and not saved.things():
+            if choice == EVERYTHING and not saved.objects():
                 await writer.write_each(chain(saved.standalone_rows(), saved.unhandled_rows()))
             elif with_keys is not None and await _has_master_keys(with_keys, client):
-                await _write_things(writer, saved, endings, with_keys, prefix, choice)
+                await _write_objects(writer, saved, endings, with_keys, prefix, choice)
             elif writer.is_encrypted or saved.key_ids():
                 if choice != EVERYTHING:
-                    raise FailedPreconditionError(f"nothing was restored: choosing things {NEEDS_KEYS}")
+                    raise FailedPreconditionError(f"nothing was restored: choosing objects {NEEDS_KEYS}")
                 await SealedRestorer(saved, writer, endings).restore(prefix)
             else:
-                await _write_things(writer, saved, endings, client, prefix, choice)
+                await _write_objects(writer, saved, endings, client, prefix, choice)
         await force_checks(client)
     except sqlite3.OperationalError as error:
         raise ResourceExhaustedError(
@@ -281,12 +281,12 @@ async def _check_encryption_keys(writer: RowWriter, saved: SavedRows) -> bool:
     return not unreadable
 
 
-async def _write_things(
+async def _write_objects(
     writer: RowWriter, saved: SavedRows, endings: Endings, store: Store, prefix: bytes, choice: Choice
 ) -> None:
-    is_fresh = not prefix and choice == EVERYTHING and not await _has_things(writer.client)
-    restorer = ThingRestorer(saved, writer, store, endings, is_fresh=is_fresh)
-    things = await restorer.choose(*choice)
+    is_fresh = not prefix and choice == EVERYTHING and not await _has_objects(writer.client)
+    restorer = ObjectRestorer(saved, writer, store, endings, is_fresh=is_fresh)
+    objects = await restorer.choose(*choice)
     if choice == EVERYTHING:
         await writer.write_each(saved.standalone_rows())  # first, since the limits of queues are among them
     elif not choice.names:
@@ -297,10 +297,10 @@ async def _write_things(
             if opened is not None and opened.owner == choice.owner:
                 owned.append(row.key)
         await writer.write_each(saved.rows_of(owned))
-        if not things and not owned:
+        if not objects and not owned:
             writer.done.failed.append(f"owner {choice.owner}: has nothing at this revision, or was forgotten")
-    await restorer.restore(things)
-    if is_fresh:  # a later release may keep logs for things that this one doesn't know
+    await restorer.restore(objects)
+    if is_fresh:  # a later release may keep logs for objects that this one doesn't know
         logs = [row.key for row in saved.unhandled_rows() if row.key.startswith(_LOGS)]
         await writer.write_each(saved.rows_of(logs))
         saved.mark_handled(logs)
@@ -308,9 +308,9 @@ async def _write_things(
         writer.done.not_needed = sum(1 for _ in saved.unhandled_rows())
 
 
-async def _has_things(client: AsyncClient) -> bool:
-    for place in _MODEL_PREFIXES:
-        if (await client.range(prefix=place, limit=1, keys_only=True, skip_count=True)).kvs:
+async def _has_objects(client: AsyncClient) -> bool:
+    for prefix in _MODEL_PREFIXES:
+        if (await client.range(prefix=prefix, limit=1, keys_only=True, skip_count=True)).kvs:
             return True
     return False
 

@@ -1,8 +1,8 @@
-"""Restores encrypted things, such as jobs and conversations, into a running store without the master keys.
+"""Restores encrypted objects, such as jobs and conversations, into a running store without the master keys.
 
-Some rows don't name their thing in their key: logs, the contents of files, and the groups of queues. These
-"shared" rows are linked to a thing only by encrypted values, which can't be read here. So a thing is restored
-only if the rows' keys alone show that this is safe. Otherwise it is reported as failed.
+Some rows don't name their object in their key: logs, the contents of files, and the groups of queues. These
+"shared" rows are linked to an object only by encrypted values, which can't be read here. So an object is
+restored only if the rows' keys alone show that this is safe. Otherwise it is reported as failed.
 """
 
 from __future__ import annotations
@@ -14,87 +14,87 @@ from raftstate.admin.backup.into.row_writer import RowWriter
 from raftstate.admin.backup.saved_rows import SavedRows
 from raftstate.models.base.names import as_async, map_in_batches
 from raftstate.models.base.tuples import Element, pack, unpack
+from raftstate.models.objects.model import Names, ObjectId
+from raftstate.models.objects.registry import PREFIXES, Objects
 from raftstate.models.queue.stored.rows import RUNNING
 from raftstate.models.queue.stored.wait_keys import StepRow
-from raftstate.models.things.model import Names, ThingId
-from raftstate.models.things.things import PLACES, Things
 
 NEEDS_KEYS = "takes the master keys; set RAFTSTATE_KEYS or RAFTSTATE_KEYS_FILE"
 _WITH_LOGS = ("conversation", "agent", "workflow events", "claude transcript")
 
 
 class SealedRestorer:
-    """Restores the wanted rows. A thing has *changed* if one of its rows differs from the backup."""
+    """Restores the wanted rows. An object has *changed* if one of its rows differs from the backup."""
 
     def __init__(self, saved: SavedRows, writer: RowWriter, endings: Endings) -> None:
         self._saved = saved
         self._writer = writer
         self._may_have_finished = {*endings.finished, *endings.untracked}
         """Stopping these jobs takes the master keys."""
-        self._things = Things(writer.client)
+        self._objects = Objects(writer.client)
         self._present: set[bytes] = set()
         """The keys of all rows of models in the store."""
-        self._changed: set[ThingId] = set()
+        self._changed: set[ObjectId] = set()
         self._shared: dict[Names, list[bytes]] = {}
         """The keys of the backup's shared rows, by their unit; see `_unit_of`."""
         self._changed_shared: set[Names] = set()
         """The units in which a row of the store differs from the backup."""
 
     async def restore(self, prefix: bytes) -> None:
-        """Restore the rows, and report the things that can't be restored."""
+        """Restore the rows, and report the objects that can't be restored."""
         await self._compare_with_store()
         await self._writer.write_each(self._saved.standalone_rows())
         if prefix or self._changed or self._changed_shared or self._may_have_finished:
             keys = self._safe_keys()
             self._saved.mark_handled(keys)
             for row in self._saved.unhandled_rows():
-                if row.key in self._present or self._things.thing_of(row.key) in self._changed:
+                if row.key in self._present or self._objects.object_of(row.key) in self._changed:
                     self._writer.done.present += 1
                 else:
                     self._writer.done.not_needed += 1
         else:
             keys = [row.key for row in self._saved.unhandled_rows()]
         await self._write(keys)
-        for kind in {thing.kind for thing in self._saved.things()}:
-            await self._things.models[kind].repair_shared(())
+        for kind in {obj.kind for obj in self._saved.objects()}:
+            await self._objects.models[kind].repair_shared(())
 
     async def _compare_with_store(self) -> None:
         for key in self._saved.shared_keys():
             self._shared.setdefault(_unit_of(key), []).append(key)
-        for place in PLACES:
-            async for row in self._writer.client.scan(prefix=pack((place,))):
+        for prefix in PREFIXES:
+            async for row in self._writer.client.scan(prefix=pack((prefix,))):
                 self._present.add(row.key)
                 saved_row = self._saved.get(row.key)
-                thing = self._things.thing_of(row.key)
+                obj = self._objects.object_of(row.key)
                 if saved_row is not None and saved_row.value == row.value:
                     continue
-                if thing is not None:
-                    self._changed.add(thing)
-                elif not self._things.stands_alone(row.key):
+                if obj is not None:
+                    self._changed.add(obj)
+                elif not self._objects.stands_alone(row.key):
                     self._changed_shared.add(_unit_of(row.key))
 
     def _safe_keys(self) -> list[bytes]:
         """Return the keys of the rows that can be restored into a store that has changed."""
-        to_restore: dict[ThingId, list[bytes]] = {}
-        for thing in self._saved.things():
-            keys = self._saved.keys_naming(thing)
-            root = self._things.models[thing.kind].root(thing.path)
+        to_restore: dict[ObjectId, list[bytes]] = {}
+        for obj in self._saved.objects():
+            keys = self._saved.keys_naming(obj)
+            root = self._objects.models[obj.kind].root(obj.path)
             if root is not None and root not in keys:
                 continue  # left over from a delete
-            if thing not in self._changed and self._absent(keys) and root not in self._present:
-                to_restore[thing] = self._absent(keys)
-            elif self._writer.overwrite and self._may_differ(thing, keys):
-                self._leave_out(thing)
+            if obj not in self._changed and self._absent(keys) and root not in self._present:
+                to_restore[obj] = self._absent(keys)
+            elif self._writer.overwrite and self._may_differ(obj, keys):
+                self._leave_out(obj)
             elif root is None or root in self._present:
                 self._writer.done.things_present += 1
             else:
-                self._leave_out(thing)
+                self._leave_out(obj)
         shared = [*self._log_keys(to_restore), *self._content_keys(to_restore), *self._group_keys(to_restore)]
         self._writer.done.things_written += len(to_restore)
         return shared + [key for keys in to_restore.values() for key in keys]
 
-    def _may_differ(self, thing: ThingId, keys: list[bytes]) -> bool:
-        if thing in self._changed or self._absent(keys):
+    def _may_differ(self, obj: ObjectId, keys: list[bytes]) -> bool:
+        if obj in self._changed or self._absent(keys):
             return True
         # An edit may change nothing but an entry of a log.
         return any(map(_is_head, keys)) and not self._changed_shared.isdisjoint(self._units("log"))
@@ -103,12 +103,13 @@ class SealedRestorer:
         """Return the backup's units of shared rows whose names begin with a prefix."""
         return [unit for unit in self._shared if unit[: len(prefix)] == prefix]
 
-    def _log_keys(self, to_restore: dict[ThingId, list[bytes]]) -> list[bytes]:
-        """Return the keys of the missing logs' rows, if every missing log belongs to a thing being restored.
+    def _log_keys(self, to_restore: dict[ObjectId, list[bytes]]) -> list[bytes]:
+        """Return the keys of the missing logs' rows, if every missing log belongs to an object being
+        restored.
 
-        If that is not certain, remove all things with logs from `to_restore`, and report them as failed.
+        If that is not certain, remove all objects with logs from `to_restore`, and report them as failed.
         """
-        heads = [thing for thing, keys in to_restore.items() for key in keys if _is_head(key)]
+        heads = [obj for obj, keys in to_restore.items() for key in keys if _is_head(key)]
         rows = []
         count = 0
         is_safe = True
@@ -123,23 +124,23 @@ class SealedRestorer:
                 is_safe &= missing == readers and unit not in self._changed_shared
         return self._all_or_none(to_restore, heads, rows, is_safe=is_safe and count == len(heads))
 
-    def _content_keys(self, to_restore: dict[ThingId, list[bytes]]) -> list[bytes]:
+    def _content_keys(self, to_restore: dict[ObjectId, list[bytes]]) -> list[bytes]:
         """Like `_log_keys`, for files. An empty file has no content, and a note may be that of a delete."""
-        files = [thing for thing in to_restore if thing.kind == "file"]
+        files = [obj for obj in to_restore if obj.kind == "file"]
         units = [unit for unit in self._units("file") if self._absent(self._shared[unit])]
         rows = [key for unit in units for key in self._absent(self._shared[unit])]
         is_in_use = any(pack(("file", "note", *unit[1:])) in self._present for unit in self._shared)
         is_safe = len(units) <= len(files) and not is_in_use and self._changed_shared.isdisjoint(units)
         return self._all_or_none(to_restore, files, rows, is_safe=is_safe)
 
-    def _group_keys(self, to_restore: dict[ThingId, list[bytes]]) -> list[bytes]:
+    def _group_keys(self, to_restore: dict[ObjectId, list[bytes]]) -> list[bytes]:
         """Like `_log_keys`, for the groups of each queue. Also leave out jobs that would wait for ever,
         or run again.
         """
         changed_queues = {
             each.path[0] for each in self._changed if each.kind == "job" and self._saved.keys_naming(each)
         }
-        unfinished: dict[Element, list[ThingId]] = {}
+        unfinished: dict[Element, list[ObjectId]] = {}
         stuck = []
         for job in (each for each in to_restore if each.kind == "job"):
             # Each key is ("queue", queue, kind, ...); see `models.queue.stored.rows`.
@@ -166,38 +167,38 @@ class SealedRestorer:
 
     def _all_or_none(
         self,
-        to_restore: dict[ThingId, list[bytes]],
-        things: list[ThingId],
+        to_restore: dict[ObjectId, list[bytes]],
+        objects: list[ObjectId],
         rows: list[bytes],
         *,
         is_safe: bool,
     ) -> list[bytes]:
-        """Return the shared rows if that is safe. Otherwise leave out the things that may need them."""
-        if things and is_safe:
+        """Return the shared rows if that is safe. Otherwise leave out the objects that may need them."""
+        if objects and is_safe:
             return rows
-        for thing in dict.fromkeys(things):
-            del to_restore[thing]
-            self._leave_out(thing)
+        for obj in dict.fromkeys(objects):
+            del to_restore[obj]
+            self._leave_out(obj)
         return []
 
-    def _leave_out(self, thing: ThingId) -> None:
-        self._saved.mark_handled(self._saved.keys_naming(thing))
-        self._writer.done.failed.append(f"{thing}: the store has changed, so this {NEEDS_KEYS}")
+    def _leave_out(self, obj: ObjectId) -> None:
+        self._saved.mark_handled(self._saved.keys_naming(obj))
+        self._writer.done.failed.append(f"{obj}: the store has changed, so this {NEEDS_KEYS}")
 
     def _absent(self, keys: Iterable[bytes]) -> list[bytes]:
         return [key for key in keys if key not in self._present]
 
     async def _write(self, keys: list[bytes]) -> None:
-        """Write rows in their original order. A thing's root, the row that makes it visible, comes last, in
-        one commit with the thing's list rows.
+        """Write rows in their original order. An object's root, the row that makes it visible, comes last, in
+        one commit with the object's list rows.
         """
         ordered: list[tuple[int, bytes]] = []
         final_keys: dict[bytes, list[bytes]] = {}
         for row in self._saved.rows_of(keys):
-            thing = self._things.thing_of(row.key)
+            obj = self._objects.object_of(row.key)
             # The keys of logs don't show which of them hold a workflow's events.
-            model = self._things.models["workflow" if thing is None else thing.kind]
-            root = None if thing is None else model.root(thing.path)
+            model = self._objects.models["workflow" if obj is None else obj.kind]
+            root = None if obj is None else model.root(obj.path)
             # Readers drop a list row that lacks its record. Memories have too many for one commit.
             is_last = row.key == root or (model.is_list_row(unpack(row.key)) and model.KIND != "memory")
             if root is not None and root not in self._present and is_last:
@@ -214,7 +215,7 @@ class SealedRestorer:
 
 
 def _is_head(key: bytes) -> bool:
-    """Return whether a key is that of the head of a thing's log."""
+    """Return whether a key is that of the head of an object's log."""
     names = unpack(key)
     return names[0] in _WITH_LOGS and names[-1] == "head"
 

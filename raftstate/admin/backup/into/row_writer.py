@@ -29,7 +29,7 @@ class RestoredKeys:
 
     Attributes:
         written: were written.
-        present: skipped, because the store has the key or its thing.
+        present: skipped, because the store has the key or its object.
         leased: skipped, because a process held them, as it does a lock.
         expired: skipped, because their time is over.
         encryption_keys_left_out: the rows of the key file that another store did not get.

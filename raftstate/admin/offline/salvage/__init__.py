@@ -5,7 +5,7 @@
     replay      adds what was written after the checkpoint
     stand_in    replaces lost rows that the replay needs
     rebuild     writes the new state, and keeps the old files aside
-    repair      repairs the models' lists, stops the jobs that have lost a part, and names the lost things
+    repair      repairs the models' lists, stops the jobs that have lost a part, and names the lost objects
     report      runs that repair on the folder, and keeps its report
 
 For a SQLite file, `sqlite_pages` and `sqlite_rows` take the place of the first four.

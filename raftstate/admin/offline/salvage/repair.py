@@ -16,11 +16,11 @@ from raftstate.encryption.keyring import Keyring
 from raftstate.models.base.names import as_async, map_in_batches
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import format_key
+from raftstate.models.objects import held_jobs
+from raftstate.models.objects.jobs import Jobs
+from raftstate.models.objects.model import ObjectId
+from raftstate.models.objects.registry import Objects
 from raftstate.models.queue.stored.wait_record import JobLink
-from raftstate.models.things import held_jobs
-from raftstate.models.things.jobs import Jobs
-from raftstate.models.things.model import ThingId
-from raftstate.models.things.things import Things
 from raftstate.protocol.wrapped_keys import PREFIX
 
 NO_LOSS = "no key and no value, as far as the files show"
@@ -55,16 +55,16 @@ class Losses(msgspec.Struct):
                 self.keys.append(key)
 
     def preview(self, url: str) -> Iterator[str]:
-        """Describe the losses without opening the store. This names only the things that a key shows."""
+        """Describe the losses without opening the store. This names only the objects that a key shows."""
         yield from self.sentences
         if self.lacks_writes:
             yield f"all jobs that wait or run will be dead, because they may have done more then. {_RETRY}"
         elif not self.is_complete:
             yield f"all unfinished jobs that have begun will be dead, because they may lack a part. {_RETRY}"
-        things = Things(connect_async(url, keys=False))  # it is never opened
-        named = {key: things.thing_of(key) for key in self.keys}
-        yield from sorted({f"{thing} is damaged" for thing in named.values() if thing is not None})
-        yield from _describe_keys(things, [key for key, thing in named.items() if thing is None])
+        objects = Objects(connect_async(url, keys=False))  # it is never opened
+        named = {key: objects.object_of(key) for key in self.keys}
+        yield from sorted({f"{obj} is damaged" for obj in named.values() if obj is not None})
+        yield from _describe_keys(objects, [key for key, obj in named.items() if obj is None])
 
     async def repair(self, url: str, keys: Keyring | None = None) -> list[str]:
         """Repair the store that has the saved rows, and return the report. Nobody else may use the store."""
@@ -75,77 +75,77 @@ class Losses(msgspec.Struct):
 
 
 async def _repair(store: Store, losses: Losses) -> list[str]:
-    things = Things(store)
-    holders = await things.holders(losses.keys)
-    lost = defaultdict[ThingId, list[bytes]](list)
-    for key, thing in holders.items():
-        lost[thing].append(key)
+    objects = Objects(store)
+    holders = await objects.holders(losses.keys)
+    lost = defaultdict[ObjectId, list[bytes]](list)
+    for key, obj in holders.items():
+        lost[obj].append(key)
     affected = set(lost)
     if not losses.is_complete:
-        affected.update(await things.broken())
-    await things.repair_lists()  # this also rebuilds some rows of the things themselves
+        affected.update(await objects.broken())
+    await objects.repair_lists()  # this also rebuilds some rows of the objects themselves
     # Find all flaws before anything is deleted, because a fork shares rows with its origin.
-    flaws = {thing: await things.flaw(thing) for thing in affected}
-    sentences = {thing: await _keep_or_delete(things, thing, flaw) for thing, flaw in flaws.items()}
+    flaws = {obj: await objects.flaw(obj) for obj in affected}
+    sentences = {obj: await _keep_or_delete(objects, obj, flaw) for obj, flaw in flaws.items()}
     jobs = Jobs(store)
     if losses.lacks_writes:
-        for thing in await things.all([jobs.KIND]):
-            await held_jobs.fire_if_due(jobs.records(thing.path), await jobs.record(thing.path))
-    sentences |= await _hold_jobs(jobs, [*await things.all([jobs.KIND])], lost, losses)
-    await things.repair_lists()
-    others = [key for key in losses.keys if key not in holders and things.thing_of(key) is None]
-    return [*sorted(sentences.values()), *_describe_keys(things, others)]
+        for obj in await objects.all([jobs.KIND]):
+            await held_jobs.fire_if_due(jobs.records(obj.path), await jobs.record(obj.path))
+    sentences |= await _hold_jobs(jobs, [*await objects.all([jobs.KIND])], lost, losses)
+    await objects.repair_lists()
+    others = [key for key in losses.keys if key not in holders and objects.object_of(key) is None]
+    return [*sorted(sentences.values()), *_describe_keys(objects, others)]
 
 
-async def _keep_or_delete(things: Things, thing: ThingId, flaw: str | None) -> str:
-    """Delete the rest of a damaged thing, such as a job, if it is useless. Return a sentence for the user."""
-    model = things.models[thing.kind]
+async def _keep_or_delete(objects: Objects, obj: ObjectId, flaw: str | None) -> str:
+    """Delete the rest of a damaged object, such as a job, if it is useless. Return a line for the user."""
+    model = objects.models[obj.kind]
     if flaw is None:
-        return f"{thing} has lost a part, and may show an earlier state"
-    if thing.kind not in _USELESS_IN_PART and await model.exists(thing.path):
-        await model.accept_loss(thing.path)
-        return f"{thing} has lost a part: {flaw}"
-    await things.delete(thing)
-    return f"{thing} is lost"
+        return f"{obj} has lost a part, and may show an earlier state"
+    if obj.kind not in _USELESS_IN_PART and await model.exists(obj.path):
+        await model.accept_loss(obj.path)
+        return f"{obj} has lost a part: {flaw}"
+    await objects.delete(obj)
+    return f"{obj} is lost"
 
 
 async def _hold_jobs(
-    model: Jobs, all_jobs: list[ThingId], lost: dict[ThingId, list[bytes]], losses: Losses
-) -> dict[ThingId, str]:
+    model: Jobs, all_jobs: list[ObjectId], lost: dict[ObjectId, list[bytes]], losses: Losses
+) -> dict[ObjectId, str]:
     """Stop the jobs that could repeat a step. Return a sentence for each."""
-    records = map_in_batches(as_async(all_jobs), lambda thing: model.record(thing.path))
-    jobs = {thing: job async for thing, job in records if job is not None}
+    records = map_in_batches(as_async(all_jobs), lambda obj: model.record(obj.path))
+    jobs = {obj: job async for obj, job in records if job is not None}
     children = defaultdict[tuple[object, ...], list[JobLink]](list)
-    for thing, job in sorted(jobs.items(), key=lambda pair: pair[1].added_ms):
+    for obj, job in sorted(jobs.items(), key=lambda pair: pair[1].added_ms):
         parent = job.parent
         if parent is not None:
-            link = JobLink(str(thing.path[0]), job.id, parent.name)
+            link = JobLink(str(obj.path[0]), job.id, parent.name)
             children[parent.queue, parent.id, parent.generation].append(link)
     sentences = {}
-    for thing, job in jobs.items():
-        if thing in lost:
-            why = f"it has lost {held_jobs.describe_parts(lost[thing])}"
+    for obj, job in jobs.items():
+        if obj in lost:
+            why = f"it has lost {held_jobs.describe_parts(lost[obj])}"
         elif job.is_under_way and losses.lacks_writes:
             why = "it may have done more in the writes that are lost"
         elif job.is_under_way and not losses.is_complete and (job.started_ms or job.attempts):
             why = "it may have lost a part that can't be named"
         else:
             continue
-        rows = model.records(thing.path)
+        rows = model.records(obj.path)
         await held_jobs.rebuild_identity(
-            rows, job, lost.get(thing, ()), children[rows.name, job.id, job.generation]
+            rows, job, lost.get(obj, ()), children[rows.name, job.id, job.generation]
         )
         if job.is_under_way:
             # Read it again, because the end of another job may have moved it.
-            await held_jobs.hold(rows, await model.record(thing.path), why, by="recover")
-            sentences[thing] = f"{thing} is dead until you retry it: {why}"
+            await held_jobs.hold(rows, await model.record(obj.path), why, by="recover")
+            sentences[obj] = f"{obj} is dead until you retry it: {why}"
         else:
-            sentences[thing] = f"{thing} stays {job.status}, but {why}"
+            sentences[obj] = f"{obj} stays {job.status}, but {why}"
     return sentences
 
 
-def _describe_keys(things: Things, keys: list[bytes]) -> Iterator[str]:
-    user_keys = list(filter(things.stands_alone, keys))
+def _describe_keys(objects: Objects, keys: list[bytes]) -> Iterator[str]:
+    user_keys = list(filter(objects.stands_alone, keys))
     for key in user_keys:
         if key.startswith(PREFIX):
             yield (
@@ -155,4 +155,4 @@ def _describe_keys(things: Things, keys: list[bytes]) -> Iterator[str]:
         else:
             yield f"key {format_key(key)} is lost"
     if len(user_keys) < len(keys):
-        yield f"{len(keys) - len(user_keys):,} rows are lost that name no thing: of lists, messages or files"
+        yield f"{len(keys) - len(user_keys):,} rows are lost that name no object: of lists, messages or files"

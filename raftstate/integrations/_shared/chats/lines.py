@@ -9,7 +9,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from raftstate.admin.export.lines import LeftOut, Line, Name, ThingLine, Wanted
+from raftstate.admin.export.lines import LeftOut, Line, Name, ObjectLine, Wanted
 from raftstate.admin.export.values import Data
 from raftstate.errors import DataLossError, InvalidArgumentError, PermissionDeniedError
 from raftstate.models.base.arguments import name_component
@@ -21,7 +21,7 @@ from raftstate.models.codec.nesting import LEVELS_MAX, allowing_levels
 _HASH = re.compile(r"(\$+)hash:((?:[0-9a-f]{2}){1,64})")
 
 
-class ChatLine(ThingLine, frozen=True, kw_only=True):
+class ChatLine(ObjectLine, frozen=True, kw_only=True):
     """A chat of a framework. Only encrypted chats have owners."""
 
     name: Name

@@ -15,7 +15,7 @@ from typing_extensions import override
 from raftstate.admin.export.checks import require_new, require_size
 from raftstate.admin.export.damage import WithoutDamage
 from raftstate.admin.export.lines import Found, LeftOut, Line, Name, Part, Wanted
-from raftstate.admin.export.staging import apply, disturbed, sealed_for
+from raftstate.admin.export.staging import apply, concurrent_change_error, sealed_for
 from raftstate.admin.export.values import Data
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.integrations._shared.batches import ITEM_BYTES_MAX
@@ -146,7 +146,7 @@ class PydanticConversationLine(ChatLine, frozen=True, kw_only=True, tag="pydanti
             rows = ConversationRows(store, owner if old.owner else None)
             await rows.require_room(record, [*entries.values()])  # before the old conversation is deleted
             if not await rows.write(self.name, links_in(old, RecordLinks).revision, None, ()):
-                raise disturbed()
+                raise concurrent_change_error()
         rows = ConversationRows(store, owner)
         await rows.delete_unreferenced()  # so that each entry which is left belongs to a conversation
         new: list[NewEntry] = []
@@ -168,7 +168,7 @@ class PydanticConversationLine(ChatLine, frozen=True, kw_only=True, tag="pydanti
         for edit in edits:
             await apply(store, edit)
         if not await rows.write(self.name, None, record, new):
-            raise disturbed()
+            raise concurrent_change_error()
         return True
 
 

@@ -1,15 +1,15 @@
-"""The key layout of the index of workflows or threads. A *thing* is one workflow or thread.
+"""The key layout of the index of workflows or threads. An *object* is one workflow or thread.
 
-    (place, "entry", id)                       what the index knows about a thing
-    (place, "time", -at, id)                   all things, the newest first
-    (place, "owner", owner, -at, id)           those of an owner
-    (place, "outcome", outcome, -at, id)       those whose last run has ended so
-    (place, "claimed", id)                     those that a worker has claimed
-    (place, "due", ms, id)                     those with a `keep`, by their deadline
-    (place, "checked")                         see `lists`
+    (prefix, "entry", id)                       what the index knows about an object
+    (prefix, "time", -at, id)                   all objects, the newest first
+    (prefix, "owner", owner, -at, id)           those of an owner
+    (prefix, "outcome", outcome, -at, id)       those whose last run has ended so
+    (prefix, "claimed", id)                     those that a worker has claimed
+    (prefix, "due", ms, id)                     those with a `keep`, by their deadline
+    (prefix, "checked")                         see `lists`
 
-The rows of the lists follow from the entry, and hold the thing's name. All of it can be rebuilt from the
-things. It is stored apart from them, because a new row among a thing's own would restart its `keep`.
+The rows of the lists follow from the entry, and hold the object's name. All of it can be rebuilt from the
+objects. It is stored apart from them, because a new row among an object's own would restart its `keep`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _ENTRIES = pack((ENTRY,))
 
 
 class IndexEntry(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """What an index knows about a thing.
+    """What an index knows about an object.
 
     `at_us`: when it was last active, in microseconds since 1970; 0: unknown. `due_ms`: the end of its `keep`;
     0: it has none.
@@ -61,12 +61,12 @@ def entry_in(row: Row | None) -> IndexEntry | None:
 
 
 class IndexRows:
-    """The keys of the index in one place of a store."""
+    """The keys of the index in one prefix of a store."""
 
-    def __init__(self, store: Store, place: str) -> None:
+    def __init__(self, store: Store, prefix: str) -> None:
         self._store = store
-        self.place = place
-        self._start = pack((place,))
+        self.prefix = prefix
+        self._start = pack((prefix,))
 
     def key(self, *elements: Element) -> bytes:
         """Return a key of the index."""
@@ -74,10 +74,10 @@ class IndexRows:
 
     def span(self, *elements: Element) -> tuple[bytes, bytes]:
         """Return [start, end) for the keys that begin with these elements."""
-        return prefix_range((self.place, *elements))
+        return prefix_range((self.prefix, *elements))
 
     def entry_key(self, name: str) -> bytes:
-        """Return the key of a thing's entry."""
+        """Return the key of an object's entry."""
         return self._start + _ENTRIES + _packed_id(name)
 
     def of_owner(self, owner: str) -> tuple[Element, ...]:
@@ -85,7 +85,7 @@ class IndexRows:
         return OWNER, owner_component(owner, "workflow", self._store)
 
     def list_keys(self, entry: IndexEntry | None) -> list[bytes]:
-        """Return the keys that list a thing."""
+        """Return the keys that list an object."""
         if entry is None:
             return []
         rows: list[tuple[Element, ...]] = [(TIME, -entry.at_us)]
@@ -102,7 +102,7 @@ class IndexRows:
 
 
 def id_of(name: str) -> Element:
-    """Return a thing's name as it appears in the keys of an index. A thread's name may be empty."""
+    """Return an object's name as it appears in the keys of an index. A thread's name may be empty."""
     return id_component(name, "workflow") if name else name
 
 

@@ -1,10 +1,10 @@
 """An append-only log that can be forked and pruned. Conversations and events are stored in such logs.
 
 Each entry is stored once, however many forks share it. A log *reads* an entry if the entry is part of that
-log. `place` is the log's own key prefix. The rows:
+log. `prefix` is the log's own key prefix. The rows:
 
-    (*place, "head")                                the log's length, and which branches hold its entries
-    (*place, "left", branch, position)              entries that the log no longer reads, still to be deleted
+    (*prefix, "head")                                the log's length, and which branches hold its entries
+    (*prefix, "left", branch, position)              entries that the log no longer reads, still to be deleted
     ("log", family, "reads", branch)                which entries the log that writes to this branch reads
     ("log", family, "entry", branch, position, id)  an entry; the first of a log has position 1
     ("log", family, "id", branch, id)               the position of the entry with this id
@@ -111,7 +111,7 @@ class Log:
 
     Args:
         store: the store that holds it.
-        place: the prefix of the log's own keys, which are of two kinds: "head" and "left".
+        prefix: the prefix of the log's own keys, which are of two kinds: "head" and "left".
         label: data stored with the log when it is created.
         check: called with the head each time it is read; may raise.
         what: the name of the log in messages.
@@ -121,7 +121,7 @@ class Log:
     def __init__(
         self,
         store: Store,
-        place: tuple[Element, ...],
+        prefix: tuple[Element, ...],
         *,
         label: bytes = b"",
         check: Callable[[LogHead], None] = lambda _: None,
@@ -129,12 +129,12 @@ class Log:
         unit: str = "entry",
     ) -> None:
         self._store = store
-        self._place = place
+        self._prefix = prefix
         self._label = label
         self._check = check
         self._what = what
         self._unit = unit
-        self.head_key = pack((*place, "head"))
+        self.head_key = pack((*prefix, "head"))
         self._seen: Seen | None = None
         self._lock = LoopLock()
         """Held during appends. Otherwise all but one of several concurrent appends would have to retry."""
@@ -205,7 +205,7 @@ class Log:
         seen, self._seen = self._seen, None
         is_fresh = seen is None
         seen = seen or fresh or await self._read_head(timeout)
-        head = seen.head or LogHead(self._label, 1, 0, family_prefix(self._place) + _new_branch())
+        head = seen.head or LogHead(self._label, 1, 0, family_prefix(self._prefix) + _new_branch())
         given_ids = [id for id, _ in items if id is not None and not are_new]
         entries = await self._find(given_ids, head, head.branches if is_fresh else head.past, timeout)
         # If nothing has changed, a retry builds the same compares. That is how `commit` detects a lost claim.
@@ -362,7 +362,7 @@ class Log:
 
         Raises:
             NotFoundError: this log has no such position.
-            ConflictError: another log exists in the fork's place.
+            ConflictError: another log exists under the fork's prefix.
         """
         head = await self.head(timeout=timeout)
         if head is None or not head.first <= position <= head.length:
@@ -406,7 +406,7 @@ class Log:
             return Change()
         key, reads = head.reads()
         released = msgspec.structs.replace(head, label=parent.label, length=OPEN)
-        released_key = pack((*(of or self)._place, "left", head.branch, head.first))
+        released_key = pack((*(of or self)._prefix, "left", head.branch, head.first))
         put_released = Put(released_key, encode_row(released))
         deletes = (Delete(self.head_key), Delete(key))
         return Change((where(key).value == reads,), (*deletes, put_released))
@@ -424,7 +424,7 @@ class Log:
             released = msgspec.structs.replace(seen.head, length=first - 1)
             head = msgspec.structs.replace(seen.head, first=first)
             released_row = (
-                pack((*self._place, "left", released.branch, released.first)),
+                pack((*self._prefix, "left", released.branch, released.first)),
                 encode_row(released),
             )
             rows = (self.head_key, encode_row(head)), head.reads(), released_row
@@ -441,7 +441,7 @@ class Log:
             The labels of the other logs that still read some of these entries.
         """
         labels: set[bytes] = set()
-        start, end = prefix_range((*self._place, "left"))
+        start, end = prefix_range((*self._prefix, "left"))
         async for released_row in scan(self._store, start, end, timeout=timeout):
             released = self._decode(released_row, LogHead, "a note")
             readers = await self._readers(released, timeout)

@@ -19,12 +19,12 @@ OPEN = (1 << 63) - 1
 BRANCH_RANDOM_BYTES = 8
 
 
-def family_prefix(place: tuple[Element, ...]) -> bytes:
+def family_prefix(prefix: tuple[Element, ...]) -> bytes:
     """Return how the names of a model's new families begin, so that a right can cover that model's alone.
 
-    The model is the first word of a log's place. Older families are named by their random bytes only.
+    The model is the first word of a log's prefix. Older families are named by their random bytes only.
     """
-    return f"{str(place[0]).partition(' ')[0]}/".encode()
+    return f"{str(prefix[0]).partition(' ')[0]}/".encode()
 
 
 class Span(NamedTuple):

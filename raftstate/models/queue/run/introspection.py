@@ -39,9 +39,9 @@ failure: str | None = None
 # ---- what a task awaits
 
 
-def is_task(thing: object) -> TypeGuard[Task]:
+def is_task(obj: object) -> TypeGuard[Task]:
     """Return whether this is a task. A task factory may make ones that are no `asyncio.Task`."""
-    return hasattr(thing, "get_coro")
+    return hasattr(obj, "get_coro")
 
 
 def tasks_in_groups() -> set[asyncio.Future[Any]]:

@@ -156,7 +156,7 @@ class JobRows(Records[JobRecord]):
     @override
     def key(self, *elements: Element) -> bytes:
         """Every job passes through the same few lists, so their prefixes are cached."""
-        return self._place + _packed(elements[:2]) + pack(elements[2:])
+        return self._prefix + _packed(elements[:2]) + pack(elements[2:])
 
     def key_in(self, id: str, *elements: Element) -> bytes:
         """Return the key of a row that belongs to a job."""

@@ -34,7 +34,7 @@ from raftstate.models.queue.stored.wait_record import (
     WaitRecord,
 )
 
-_Place = tuple[int, ...]
+_Position = tuple[int, ...]
 """An event's sort key, from which its id is made. For a stored row: (time in ms, token, counter)."""
 
 ROW_OF = {"step": StepRow.RESULT, "wait": StepRow.WAIT, "child": StepRow.CHILD_OUTCOME}
@@ -148,26 +148,26 @@ async def timeline(
     start = keys.of_run("timeline", *last) + b"\x00"
     end = below(keys.of_run("timeline"))[1]
     page = await rows.store.range(start, end, limit=limit, skip_count=True, timeout=timeout)
-    places = [cast(_Place, unpack(row.key)[-3:]) for row in page.kvs]
+    positions = [cast(_Position, unpack(row.key)[-3:]) for row in page.kvs]
     reads = (event_in(rows, job, row, timeout) for row in page.kvs)
-    found = dict(zip(places, await asyncio.gather(*reads), strict=True))
-    found |= {place: event for place, event in _try_events(job).items() if place > last}
-    if job.round_warned_ms and (place := (0, 0, 1)) > last:  # that round's timeline may be gone
+    found = dict(zip(positions, await asyncio.gather(*reads), strict=True))
+    found |= {position: event for position, event in _try_events(job).items() if position > last}
+    if job.round_warned_ms and (position := (0, 0, 1)) > last:  # that round's timeline may be gone
         at = time_of(job.round_warned_ms)
-        found[place] = JobEvent(
-            _event_id(place), "warning", "an earlier round", "done", at, at, error=job.warning
+        found[position] = JobEvent(
+            _event_id(position), "warning", "an earlier round", "done", at, at, error=job.warning
         )
     if page.more:  # the store may cut a page short, and later tries must not overtake the rest
-        limit = min(limit, sorted(found).index(places[-1]) + 1)
+        limit = min(limit, sorted(found).index(positions[-1]) + 1)
     elif job.until_ms:  # it has ended, and this is no earlier round
         found |= await _unread_events(rows, job, last, limit, timeout)
-    return await _with_running(rows, job, [found[place] for place in sorted(found)[:limit]], timeout)
+    return await _with_running(rows, job, [found[position] for position in sorted(found)[:limit]], timeout)
 
 
 async def tries_of(rows: JobRows, job: JobRecord) -> list[JobEvent]:
     """Return the events of a job's tries."""
     tries = _try_events(job)
-    return await _with_running(rows, job, [tries[place] for place in sorted(tries)], None)
+    return await _with_running(rows, job, [tries[position] for position in sorted(tries)], None)
 
 
 async def unread_of(rows: JobRows, job: JobRecord, limit: int) -> list[JobEvent]:
@@ -205,47 +205,47 @@ async def running_records(
 
 
 async def _unread_events(
-    rows: JobRows, job: JobRecord, after: _Place, limit: int, timeout: Timeout
-) -> dict[_Place, JobEvent]:
+    rows: JobRows, job: JobRecord, after: _Position, limit: int, timeout: Timeout
+) -> dict[_Position, JobEvent]:
     """Return the messages that an ended job has not read. They come last, in the order of their sending."""
     span = below(rows.keys_of(job).messages)
     at = time_of(job.ended_ms)
-    found: dict[_Place, JobEvent] = {}
+    found: dict[_Position, JobEvent] = {}
     listed = scan(rows.store, *span, keys_only=True, timeout=timeout)
     keys = {(NEVER_MS, NEVER_MS, cast(int, unpack(row.key)[-1])): row.key async for row in listed}
-    for place in sorted(place for place in keys if place > after)[:limit]:
-        if (row := await rows.store.get(keys[place], timeout=timeout)) is not None:
+    for position in sorted(position for position in keys if position > after)[:limit]:
+        if (row := await rows.store.get(keys[position], timeout=timeout)) is not None:
             topic = unpack(row.key)[-2]
             name = topic if isinstance(topic, str) else "(a long topic)"
             data = codec.decode(row.value)
-            found[place] = JobEvent(_event_id(place), "message", name, "unread", at, at, result=data)
+            found[position] = JobEvent(_event_id(position), "message", name, "unread", at, at, result=data)
     return found
 
 
-def _event_id(place: _Place) -> str:
-    return "-".join(map(str, place))
+def _event_id(position: _Position) -> str:
+    return "-".join(map(str, position))
 
 
-def _try_events(job: JobRecord) -> dict[_Place, JobEvent]:
+def _try_events(job: JobRecord) -> dict[_Position, JobEvent]:
     """Return the tries. Each is placed at its end time, after its steps."""
-    found: dict[_Place, JobEvent] = {}
+    found: dict[_Position, JobEvent] = {}
     trace = job.failure.traceback if job.failure is not None else ""
     for index, each in reversed(list(enumerate(job.history))):
         ended_ms = NEVER_MS if each.ended_at is None else round(each.ended_at.timestamp() * 1_000)
-        place = (ended_ms, NEVER_MS, index)
+        position = (ended_ms, NEVER_MS, index)
         times = (each.started_at, each.ended_at)
-        found[place] = JobEvent(_event_id(place), "try", each.worker, each.outcome, *times, each.number)
+        found[position] = JobEvent(_event_id(position), "try", each.worker, each.outcome, *times, each.number)
         if each.error is not None:
-            found[place] = replace(found[place], error=each.error, traceback=trace or None)
+            found[position] = replace(found[position], error=each.error, traceback=trace or None)
             trace = ""
     return found
 
 
 async def event_in(rows: JobRows, job: JobRecord, row: Row, timeout: Timeout) -> JobEvent:
     """Return the event for a row of the timeline."""
-    place = cast(_Place, unpack(row.key)[-3:])
-    at = time_of(place[0])
-    event = JobEvent(_event_id(place), "step", "", "done", at, at)
+    position = cast(_Position, unpack(row.key)[-3:])
+    at = time_of(position[0])
+    event = JobEvent(_event_id(position), "step", "", "done", at, at)
     try:
         entry = codec.decode_row(row.value, TimelineRow, "an entry of a job's timeline")
         event = replace(event, kind=entry.kind, name=entry.name, number=entry.number, child=entry.child)

@@ -20,8 +20,8 @@ from raftstate.models.queue.run.slow_steps import record_interrupted
 from raftstate.models.queue.stored.record import TIMED_OUT
 from raftstate.models.queue.stored.wait_record import Ending
 from raftstate.models.queue.worker import outcomes
-from raftstate.models.queue.worker.places import Places, RunningJob
 from raftstate.models.queue.worker.recorder import Recorder
+from raftstate.models.queue.worker.slots import RunningJob, Slots
 
 T = TypeVar("T")
 
@@ -34,19 +34,19 @@ class Retrying(Protocol):
 
 
 async def run_try(
-    running: RunningJob, places: Places, recorder: Recorder, retrying: Retrying, has_more: Callable[[], bool]
+    running: RunningJob, slots: Slots, recorder: Recorder, retrying: Retrying, has_more: Callable[[], bool]
 ) -> None:
     """Run a job that this worker has claimed, and record how the try ends.
 
     Args:
         running: the job.
-        places: the capacity of the pool that calls its function.
+        slots: the capacity of the pool that calls its function.
         recorder: writes the job's next state.
         retrying: repeats a write during an outage. No other worker takes over the job of a live one.
         has_more: returns whether further jobs wait.
     """
     job = running.job
-    pool = places.pool
+    pool = slots.pool
     run = job._run
     record = job._record
     rules = job._rules
@@ -113,9 +113,9 @@ async def run_try(
     outcomes.log_failure(rules, after)
     if after.status == "done" and not (outcomes.holds_others_back(record) or pool.has_on_end):
         # This end can't change which job is next, so the next claim need not wait for it.
-        places.only_to_record.add(running)
-        places.wake()
-    may_wait = running in places.only_to_record and has_more()
+        slots.only_to_record.add(running)
+        slots.wake()
+    may_wait = running in slots.only_to_record and has_more()
     await retrying(partial(recorder.record, record, after, data, may_wait))
 
 

@@ -23,9 +23,9 @@ from raftstate.models.base.store import new_lease, release_lease
 from raftstate.models.queue.run import introspection
 from raftstate.models.queue.stored.record import Rules
 from raftstate.models.queue.stored.rows import JobRows, are_empty, log
-from raftstate.models.queue.worker.places import Places
 from raftstate.models.queue.worker.pools.pool import Pool
 from raftstate.models.queue.worker.queue_loop import Chore, JobRunner
+from raftstate.models.queue.worker.slots import Slots
 
 _WRONG_CLOCK_S = 1.0
 """How often a worker whose clock is over the limit tries to join again."""
@@ -59,10 +59,10 @@ class Runners:
         self._queues = [rows for rows, _ in queues]
         self._chore = chore
         self._lease = new_lease(self._queues[0].store, ttl_s)
-        self._places = Places(pool)
+        self._slots = Slots(pool)
         self.over: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
         """Gets the error after which the work can't continue; None: the queues are empty."""
-        self.each = [JobRunner(*queue, self._places, self._lease, ttl_s, self.over) for queue in queues]
+        self.each = [JobRunner(*queue, self._slots, self._lease, ttl_s, self.over) for queue in queues]
 
     async def check_store(self) -> None:
         """Raise unless the store answers a read that each worker may make."""
@@ -73,7 +73,7 @@ class Runners:
         await self._lease.__aenter__()
         for runner in self.each:
             await runner.join()
-        self._places.pool.on_change = self._wake
+        self._slots.pool.on_change = self._wake
         first, *others = self.each
         first.begin(self._is_done if until_empty else None, self._chore)
         for runner in others:
@@ -88,7 +88,7 @@ class Runners:
         return not self.replays_held_jobs and await are_empty(self._queues)
 
     def _wake(self) -> None:
-        self._places.wake()
+        self._slots.wake()
         for runner in self.each:
             runner.wake()
 

@@ -28,7 +28,7 @@ from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.worker.finder import ON_DUTY, JobFinder
 from raftstate.models.queue.worker.held import HeldJobs
 from raftstate.models.queue.worker.job_try import stop_unless_among
-from raftstate.models.queue.worker.places import RunningJob
+from raftstate.models.queue.worker.slots import RunningJob
 
 _WORKERS_PER_PAGE = 1_000
 

@@ -139,7 +139,7 @@ class PaymentGuard:
         elif self._is_denied:
             self.refusals[name] = PermissionDeniedError(
                 f"step {name!r:.200} of {self._what} gets no idempotency key, because this user can't tell"
-                f' whether the name was used before. Grant the right "rw \\x07{lives.PLACE}\\x00"'
+                f' whether the name was used before. Grant the right "rw \\x07{lives.PREFIX}\\x00"'
             )
         if name in self.refusals:
             raise self.refusals[name]

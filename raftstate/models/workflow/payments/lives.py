@@ -29,7 +29,7 @@ from raftstate.models.workflow.keys import Prefix, claim_key, steps_and_attempts
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
-PLACE = "workflow life"
+PREFIX = "workflow life"
 KEPT_MS = 30 * 86_400_000
 """How long a deleted workflow's name is remembered. Services forget their keys sooner."""
 
@@ -49,7 +49,7 @@ def own_key(prefix: Prefix) -> bytes:
 
 def next_key(prefix: Prefix) -> bytes:
     """Return the key of the next life's number."""
-    return pack((PLACE, *prefix[1:]))
+    return pack((PREFIX, *prefix[1:]))
 
 
 def life_in(row: Row) -> Life:
@@ -114,7 +114,7 @@ async def prepare_end(
 
 async def delete_left(store: Store, is_chosen: Callable[[Life], bool], timeout: Timeout) -> None:
     """Remove some of the numbers that deleted workflows have left."""
-    async for page in ListReader(store, timeout).pages(*prefix_range((PLACE,)), PAGE_ROWS):
+    async for page in ListReader(store, timeout).pages(*prefix_range((PREFIX,)), PAGE_ROWS):
         chosen = [row for row in page.kvs if is_chosen(life_in(row))]
         deletes = [Change((unmoved(row.key, row),), (Delete(row.key),)) for row in chosen]
         if not await commit_all(store, deletes, timeout=timeout):

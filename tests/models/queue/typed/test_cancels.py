@@ -147,7 +147,7 @@ async def test_a_cancelled_child_begins_no_step_before_its_worker_hears_of_the_c
     async def pay_run(job: AsyncJobContext) -> None:
         await job.call("payout", payout)
 
-    monkeypatch.setattr("raftstate.models.queue.worker.places.RunningJob.stop", lambda running: None)
+    monkeypatch.setattr("raftstate.models.queue.worker.slots.RunningJob.stop", lambda running: None)
     top = await store.queue(pay_run).add()
     await run(store, pay_run, payout)
     assert [job.status async for job in store.queue(payout).jobs()] == ["cancelled"]

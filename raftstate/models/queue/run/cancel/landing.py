@@ -103,7 +103,7 @@ async def _meet_deploy(run: JobRun, call: Call) -> None:
     # A replay may have given another task its stored cancel, while this one has yet to come to its own.
     if not call.is_ordered or (calls.handlers.has_landed and not (is_whole and calls.handlers.is_owed(call))):
         return
-    is_known = call.journal.record.former.place_of(call.key) > 0
+    is_known = call.journal.record.former.position_of(call.key) > 0
     if not is_whole:
         await calls.journal.let_record_go_first(call)
     if is_known or (is_whole and _runs_in_spared_step(run, call)):

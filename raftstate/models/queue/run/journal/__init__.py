@@ -23,7 +23,7 @@ made since the last entry.
 Steps that run one after the other have only one order. So that is stored only from the first wait, error or
 second task on. Calls from other threads, and calls after the function's end, are not ordered.
 
-`record` has a run's place in the order. `delivery` delivers, `writer` commits, and `settling` counts the
+`record` has a run's position in the order. `delivery` delivers, `writer` commits, and `settling` counts the
 turns. `decisions` has the rules that need no state of their own.
 """
 

@@ -42,7 +42,7 @@ def judge_absence(
     """Judge the missing calls of the next entry.
 
     Args:
-        record: the run's place.
+        record: the run's position.
         entry: that entry.
         open_calls: the calls that are not over.
         new: the keys of those that have no stored outcome, and have not begun.

@@ -1,8 +1,8 @@
 """`Journal` delivers outcomes, and lets new calls begin. The package's docstring has its rules.
 
 Each call goes through the same stages. `add` registers it, and queues it as *new* (it has no stored outcome),
-*loose* (it has one, and waits for its entry) or *early* (it waits for its place in the `former` order). The
-caller then waits for its *turn*. A new call does its work, passes the outcome to `store`, and waits for
+*loose* (it has one, and waits for its entry) or *early* (it waits for its position in the `former` order).
+The caller then waits for its *turn*. A new call does its work, passes the outcome to `store`, and waits for
 another turn. `leave` ends the call.
 
 `_advance` hands out the turns. The `Pacer` calls it whenever the function's tasks have come to rest.
@@ -90,7 +90,7 @@ class Journal:
         self._loose: list[tuple[int, int, Call]] = []
         """A heap of the open calls with stored outcomes, as (rank, time of the call, call)."""
         self._early: list[tuple[int, int, Call]] = []
-        """A heap of the open calls that wait for their place in the former order, as (place, time, call)."""
+        """A heap of open calls that wait for the former order to reach them, as (position, time, call)."""
         self._delivering: Call | None = None
         """The call that was given its outcome, and has not left yet."""
         self._others: set[Caller] = set()
@@ -153,11 +153,11 @@ class Journal:
 
     def _enqueue(self, call: Call) -> None:
         former = self.record.former
-        place = former.place_of(call.key)
+        position = former.position_of(call.key)
         # With `strict=True`, new calls must come after all recorded ones anyway.
-        call.is_early = place > former.reached and self._may_defer and self.check is None
+        call.is_early = position > former.reached and self._may_defer and self.check is None
         if call.is_early:
-            heapq.heappush(self._early, (place, call.made_at, call))
+            heapq.heappush(self._early, (position, call.made_at, call))
         elif call.rank is None:
             self._new[call.key] = call
         else:
@@ -280,7 +280,7 @@ class Journal:
         if (entry := self.record.next) is not None:
             return self._deliver_entry(entry)
 
-        # 2. An early call goes on once the former order has reached its place.
+        # 2. An early call goes on once the former order has reached its position.
         for heap in (self._loose, self._early):  # drop the calls that no longer wait
             while heap and (heap[0][2].is_over or heap[0][2].has_turn):
                 heapq.heappop(heap)
@@ -345,7 +345,7 @@ class Journal:
             if not is_expected:
                 name = name_in(missing)
                 self._has_changed = True
-                message = "%s has not come to its call %r in the recorded place, so its code has changed"
+                message = "%s has not come to its call %r in the recorded position, so its code has changed"
                 log.warning(message, self._claim.what, name)
                 self.writer.notes.append(self._claim.entry(TimelineRow.of_change(name)))
 
@@ -355,10 +355,10 @@ class Journal:
     def _wait_for_former_calls(self) -> bool:
         """Wait for the missing calls before the first early one, or go on without them. Return False."""
         former = self.record.former
-        place = self._early[0][0]
+        position = self._early[0][0]
         now_s = time.monotonic()
         others = [it for it in self._open.values() if not it.is_early]
-        makers = former.makers_of_missing(place)
+        makers = former.makers_of_missing(position)
         is_race = bool(others) and awaits_race(self._main, {each.caller for each in self._open.values()})
         self._early_since_s = min(self._early_since_s, now_s)
         verdict = decisions.judge_early(
@@ -370,7 +370,7 @@ class Journal:
             self.deferred = len(self._open) - len(others)
             return False
         go_on = former.overtake if verdict == "overtake" else former.remove_missing
-        return self.pacer.wait(LINGER_S if self._others or OTHER in makers else 0, lambda: go_on(place))
+        return self.pacer.wait(LINGER_S if self._others or OTHER in makers else 0, lambda: go_on(position))
 
     def _begin_new(self) -> bool:
         """Let the new calls begin or refuse them. If a later run would need the order, store that first."""

@@ -36,28 +36,28 @@ class FormerOrder:
         self.reached = 0
         """How many entries this run has passed."""
         self._overtaken_at = len(entries)
-        self._places = {key: len(entries) for each in entries for key in each.calls}
-        self._places |= {each.key: at for at, each in reversed([*enumerate(entries, 1)]) if each.key}
+        self._positions = {key: len(entries) for each in entries for key in each.calls}
+        self._positions |= {each.key: at for at, each in reversed([*enumerate(entries, 1)]) if each.key}
         self._needs: list[dict[str, int]] = [{} for _ in entries]
         """The calls that each entry waits for. One with an outcome counts only at that outcome's entry."""
         for at, entry in enumerate(entries):
             for key, how in entry.calls.items():
-                needed_at = at if self.rank_of(key) is None else max(at, self._places[key] - 1)
+                needed_at = at if self.rank_of(key) is None else max(at, self._positions[key] - 1)
                 if how != CUT:
                     self._needs[needed_at][key] = how
 
-    def place_of(self, key: str) -> int:
+    def position_of(self, key: str) -> int:
         """Return how many entries must be passed before a call goes on; 0: they don't know the call.
 
         A call without an outcome was open at the end, or was cancelled, so it comes after all of them.
         """
-        return self._places.get(key, 0)
+        return self._positions.get(key, 0)
 
     def rank_of(self, key: str) -> int | None:
         """Return the rank of a call's outcome, which is below that of all loose ones; None: it has none."""
         entries = self.order.entries
-        place = self.place_of(key)
-        return place - len(entries) - 1 if place and entries[place - 1].key == key else None
+        position = self.position_of(key)
+        return position - len(entries) - 1 if position and entries[position - 1].key == key else None
 
     def _missing(self, entries: Iterable[Entry]) -> Iterator[tuple[str, int]]:
         for entry in entries:
@@ -76,30 +76,30 @@ class FormerOrder:
         """Return the recorded calls with outcomes that this run has not made, except removed ones."""
         return [key for key, _ in self._missing(self.order.entries) if self.rank_of(key) is not None]
 
-    def makers_of_missing(self, place: int) -> set[int]:
-        """Return who has yet to make a call before a place: OWN, OTHER, or both."""
-        return {how for _, how in self._awaited(self.reached, place)}
+    def makers_of_missing(self, position: int) -> set[int]:
+        """Return who has yet to make a call before a position: OWN, OTHER, or both."""
+        return {how for _, how in self._awaited(self.reached, position)}
 
     # ---- going on
 
-    def advance(self, place: int) -> bool:
-        """Pass the entries that miss no call, up to a place. Return whether that is reached."""
-        while self.reached < place and not any(self._awaited(self.reached, self.reached + 1)):
+    def advance(self, position: int) -> bool:
+        """Pass the entries that miss no call, up to a position. Return whether that is reached."""
+        while self.reached < position and not any(self._awaited(self.reached, self.reached + 1)):
             self.reached += 1
-        return self.reached >= place
+        return self.reached >= position
 
-    def remove_missing(self, place: int) -> None:
-        """Take the missing calls before a place as removed. Later runs don't wait for them either."""
-        missing = {key for key, _ in self._awaited(self.reached, place)}
-        for at, entry in enumerate(self.order.entries[:place]):
+    def remove_missing(self, position: int) -> None:
+        """Take the missing calls before a position as removed. Later runs don't wait for them either."""
+        missing = {key for key, _ in self._awaited(self.reached, position)}
+        for at, entry in enumerate(self.order.entries[:position]):
             self._needs[at] = {key: how for key, how in self._needs[at].items() if key not in missing}
             if removed := dict.fromkeys(missing & entry.calls.keys(), CUT):
                 self.order.replace(at, entry._replace(calls=entry.calls | removed))
 
-    def overtake(self, place: int) -> None:
-        """Pass the entries before a place, although their missing calls may come after a new wait."""
+    def overtake(self, position: int) -> None:
+        """Pass the entries before a position, although their missing calls may come after a new wait."""
         self._overtaken_at = min(self._overtaken_at, self.reached)
-        self.reached = place
+        self.reached = position
 
     def rewind(self) -> None:
         """Go back to the entries that were overtaken, because a new wait has ended."""
@@ -110,27 +110,27 @@ class FormerOrder:
         """Put new former entries before the existing ones, after yet another deploy.
 
         The existing entries lose the calls and outcomes that the whole `order` has, too. A removed call keeps
-        its place after the outcome that came before it, because the code makes it again after a rollback.
+        its position after the outcome that came before it, because the code makes it again after a rollback.
         """
         old = self.order.entries
         listed = {key for each in order for key in each.calls}
         removed = {key for each in old for key, how in each.calls.items() if how == CUT} - listed
         delivered = {each.key for each in order}
-        places = {each.key: at for at, each in enumerate(entries, 1)}
+        positions = {each.key: at for at, each in enumerate(entries, 1)}
         # One group for each new entry, one before them, and one at the end for the old entries.
-        # `place` is the group of the latest outcome so far, which a removed call joins.
+        # `position` is the group of the latest outcome so far, which a removed call joins.
         groups = [[], *([each] for each in entries), []]
-        place = 0
+        position = 0
         for key, calls, is_error in old:
             calls = {each: how for each, how in calls.items() if how != CUT and each not in listed}
             if key is None or key in delivered:
-                place = places.get(key, place) if key else place
+                position = positions.get(key, position) if key else position
                 groups[-1].append(Entry(None, calls))
             elif key in removed:
-                groups[place].append(Entry(key, {key: CUT}, is_error))
+                groups[position].append(Entry(key, {key: CUT}, is_error))
                 groups[-1].append(Entry(None, calls))
             else:
-                place = len(groups) - 1
+                position = len(groups) - 1
                 groups[-1].append(Entry(key, calls, is_error))
         self.order.replace_all([each for group in groups for each in group if each.key or each.calls])
         self._index()

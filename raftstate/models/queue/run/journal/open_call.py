@@ -26,7 +26,7 @@ class Call(Made):
     is_counted = True
     """Whether the next call of its name gets another key."""
     is_early = False
-    """Whether it waits for its place in the former order."""
+    """Whether it waits for its position in the former order."""
     follows_new_outcome = False
     """Whether it was made after an outcome that this run has produced. Then no earlier run has begun it."""
     knows_of_cancel = False

@@ -14,7 +14,7 @@ from raftstate.protocol.operations import Put
 
 
 class Record:
-    """One run's place in an order. Calls are known by their keys; see `Entry`."""
+    """One run's position in an order. Calls are known by their keys; see `Entry`."""
 
     def __init__(self, order: Order, former: Order) -> None:
         self.order = order

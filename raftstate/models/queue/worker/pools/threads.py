@@ -1,7 +1,7 @@
 """The pools that run a worker's jobs on threads.
 
 Threads last as long as the worker, so they keep their connections. A thread can't be interrupted. If its call
-is cancelled, the thread is abandoned and a new one replaces it, up to a limit; see `_THREADS_PER_PLACE`.
+is cancelled, the thread is abandoned and a new one replaces it, up to a limit; see `_THREADS_PER_SLOT`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from raftstate.models.queue.worker.pools.pool import (
 )
 from raftstate.protocol.sealed import acting_for
 
-_THREADS_PER_PLACE = 3
+_THREADS_PER_SLOT = 3
 """The limit on threads, as a multiple of the pool's size. Up to twice the size can be abandoned before the
 pool runs fewer jobs at once.
 """
@@ -85,7 +85,7 @@ class ThreadPool(Pool):
         self._context = copy_context()
         """Each call gets a copy of it."""
         self._idle: asyncio.LifoQueue[_Thread] = asyncio.LifoQueue()
-        self._places = 0
+        self._slots = 0
         """How many threads start, are idle, or make a call that somebody waits for."""
         self._is_closed = False
 
@@ -96,7 +96,7 @@ class ThreadPool(Pool):
 
     @override
     async def start(self) -> None:
-        self._places = self.size
+        self._slots = self.size
         starts = [self._add_thread() for _ in range(self.size)]
         for error in await asyncio.gather(*starts, return_exceptions=True):
             if error is not None:
@@ -127,10 +127,10 @@ class ThreadPool(Pool):
             queue_and_id = job.queue, job.id
             self.abandoned_calls.append(queue_and_id)
             self.abandoned_at_s[queue_and_id] = asyncio.get_running_loop().time()
-            self._places -= 1
+            self._slots -= 1
             running.add_done_callback(partial(self._on_late_return, thread, queue_and_id, late))
-            if self._places + len(self.abandoned_calls) < _THREADS_PER_PLACE * self.size:
-                self._places += 1
+            if self._slots + len(self.abandoned_calls) < _THREADS_PER_SLOT * self.size:
+                self._slots += 1
                 self.in_background(self._add_thread())
             raise
         self._idle.put_nowait(thread)
@@ -151,10 +151,10 @@ class ThreadPool(Pool):
         self.abandoned_calls.remove(left)
         if left not in self.abandoned_calls:
             del self.abandoned_at_s[left]
-        if self._is_closed or self._places >= self.size:
+        if self._is_closed or self._slots >= self.size:
             self._end(thread)
         else:
-            self._places += 1
+            self._slots += 1
             self._idle.put_nowait(thread)
         if not self._is_closed and late is not None and isinstance(result := running.result(), bytes):
             self.in_background(late(result))

@@ -1,6 +1,6 @@
 """Describes each model except jobs to the tools that work on all models.
 
-A *thing* is one object of a model, its *path* is its name as it appears in keys, and its *root* is the row
+An object's *path* is its name as it appears in keys. Its root is the row
 that makes it visible. `model.Model` documents the methods.
 
 The layout of the rows is documented in each model's own package.
@@ -47,8 +47,8 @@ from raftstate.models.maintenance.langgraph_markers import ended_key
 from raftstate.models.memory import index as memory_index
 from raftstate.models.memory.rows import MemoryHead, MemoryRecord, MemoryRows, head_of
 from raftstate.models.memory.writes import clear_memories, delete_owner
-from raftstate.models.things.logs import LogRows
-from raftstate.models.things.model import Model, Names, RecordModel, span_of
+from raftstate.models.objects.logs import LogRows
+from raftstate.models.objects.model import Model, Names, RecordModel, span_of
 from raftstate.models.web_session.rows import SessionRows, clear_sessions
 from raftstate.models.workflow import expiry as workflows
 from raftstate.models.workflow import lists as workflow_lists
@@ -61,10 +61,10 @@ from raftstate.protocol.operations import Delete, Put
 
 
 class Conversations(Model):
-    """Conversations. A fork is a thing of its own."""
+    """Conversations. A fork is an object of its own."""
 
     KIND = "conversation"
-    PLACES = (*chat_keys.OWN_PLACES, chat_keys.OWNED, chat_keys.RECENT)
+    PREFIXES = (*chat_keys.OWN_PREFIXES, chat_keys.OWNED, chat_keys.RECENT)
     EXPIRING = {"conversations": clear_conversations}
     NAMES_OWNERS = True
     FORGETS_EXPIRED = True
@@ -76,13 +76,13 @@ class Conversations(Model):
         return (chat_keys.component(name, self.KIND),)
 
     def is_list_row(self, names: Names) -> bool:
-        return names[0] not in chat_keys.OWN_PLACES
+        return names[0] not in chat_keys.OWN_PREFIXES
 
     def root(self, path: Names) -> bytes:
         return chat_keys.head_key(*path)
 
     def prefixes(self, path: Names) -> list[Names]:
-        return [(place, *path) for place in chat_keys.OWN_PLACES]
+        return [(prefix, *path) for prefix in chat_keys.OWN_PREFIXES]
 
     async def logs(self, path: Names) -> list[LogRows]:
         return [LogRows(self.store, (self.KIND, *path), what="a conversation", unit="message")]
@@ -140,7 +140,7 @@ class Agents(RecordModel):
     """Agents with their histories."""
 
     KIND = "agent"
-    PLACES = ("agent",)
+    PREFIXES = ("agent",)
     LISTS = ("by", "until", TIMEOUT)
     EXPIRING = {"agents": clear_agents}
     NAMES_OWNERS = True
@@ -170,7 +170,7 @@ class Files(RecordModel):
     """Files with their contents."""
 
     KIND = "file"
-    PLACES = ("file",)
+    PREFIXES = ("file",)
     LISTS = ("name", "owner", "until")
     EXPIRING = {"files": files.clear_files}
     NAMES_OWNERS = True
@@ -214,7 +214,7 @@ class WebSessions(RecordModel):
     """Web sessions, by their handles."""
 
     KIND = "session"
-    PLACES = ("web session",)
+    PREFIXES = ("web session",)
     LISTS = ("owner", "until")
     EXPIRING = {"sessions": clear_sessions}
     NAMES_OWNERS = True
@@ -232,7 +232,7 @@ class CacheEntries(RecordModel):
     """The entries of Django's cache."""
 
     KIND = "cache entry"
-    PLACES = ("django cache",)
+    PREFIXES = ("django cache",)
     LISTS = ("until",)
     EXPIRING = {"cache": clear_cache}
 
@@ -241,10 +241,10 @@ class CacheEntries(RecordModel):
 
 
 class Memories(Model):
-    """All memories of an owner are one thing, because their commits form a chain."""
+    """All memories of an owner are one object, because their commits form a chain."""
 
     KIND = "memory"
-    PLACES = ("memory",)
+    PREFIXES = ("memory",)
     EXPIRING = {"memories": clear_memories}
     NAMES_OWNERS = True
     FORGETS_EXPIRED = True
@@ -288,7 +288,7 @@ class Memories(Model):
         rows = MemoryRows(self.store, head.owner, None)
         puts = []
         if rows.head_key != self.root(path):
-            rows.use_hashed_place()
+            rows.use_hashed_prefix()
         separate = await rows.separate_ids(head)
         for row in await self._record_rows(path):
             record = replace(rows.decode(row.value, 0), is_separate=rows.id_in(row) in separate)
@@ -326,7 +326,7 @@ class Workflows(Model):
     """Workflows with their steps and events."""
 
     KIND = "workflow"
-    PLACES = ("workflow", "workflow events")
+    PREFIXES = ("workflow", "workflow events")
     EXPIRING = {"workflows": workflows.clear_workflows}
     NAMES_OWNERS = True
     FORGETS_EXPIRED = True
@@ -388,7 +388,7 @@ class Threads(Model):
     """Threads of LangGraph."""
 
     KIND = "thread"
-    PLACES = (threads.KIND, threads.RUNS)
+    PREFIXES = (threads.KIND, threads.RUNS)
     EXPIRING = {"threads": threads.clear_threads}
 
     def path_of(self, names: Names) -> Names:
@@ -433,24 +433,24 @@ class OpenAISessions(Model):
     """Sessions of the OpenAI Agents SDK."""
 
     KIND = "OpenAI session"
-    PLACES = ("openai session",)
+    PREFIXES = ("openai session",)
 
 
 class ClaudeSessions(Model):
     """Sessions of the Claude Agent SDK, with the transcripts of their subagents."""
 
     KIND = "Claude session"
-    PLACES = ("claude transcript", "claude session", "claude part")
+    PREFIXES = ("claude transcript", "claude session", "claude part")
 
     def path_of(self, names: Names) -> Names:
         return names[1:3]
 
     async def logs(self, path: Names) -> list[LogRows]:
-        places = {unpack(key)[:4] for key in await self.keys_under(self.prefixes(path)[:1])}
-        return [LogRows(self.store, place, what="a transcript") for place in places]
+        prefixes = {unpack(key)[:4] for key in await self.keys_under(self.prefixes(path)[:1])}
+        return [LogRows(self.store, prefix, what="a transcript") for prefix in prefixes]
 
 
-async def _force_index_check(store: Store, place: str) -> None:
-    """Make the next list check an index against its things; see `base.index.lists`."""
+async def _force_index_check(store: Store, prefix: str) -> None:
+    """Make the next list check an index against its objects; see `base.index.lists`."""
     with suppress(PermissionDeniedError):  # then `upkeep` checks the index
-        await store.txn().then(Delete(pack((place, CHECKED)))).commit()
+        await store.txn().then(Delete(pack((prefix, CHECKED)))).commit()

@@ -1,8 +1,8 @@
 """The base classes by which each model describes its rows to the tools that work on all models.
 
-A *thing* is one object that a user can name: a job, a conversation, a file. It has rows of its own, and list
-rows, which are index rows that can be rebuilt from its own. Most things have a *root*, a row without which no
-reader sees them. A thing is *whole* if none of its own rows is missing.
+An object, such as a job, a conversation or a file, has rows of its own, and
+list rows, which are index rows that can be rebuilt from its own. Most objects have a *root*, a row without
+which no reader sees them. An object is *whole* if none of its own rows is missing.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from raftstate.models.base.records import Records, id_component
 from raftstate.models.base.scan import delete_in_batches, scan
 from raftstate.models.base.store import Row, Store, Timeout
 from raftstate.models.base.tuples import Element, pack, unpack
-from raftstate.models.things.logs import LogRows
+from raftstate.models.objects.logs import LogRows
 from raftstate.protocol.operations import Delete, Put
 
 Names = tuple[Element, ...]
 """The elements of a key."""
 Clear = Callable[[Store, Timeout], Awaitable[int]]
-"""Deletes the expired things of one kind, and returns their number. The second argument is the timeout."""
+"""Deletes the expired objects of one kind, and returns their number. The second argument is the timeout."""
 
 
-class ThingId(NamedTuple):
-    """Identifies a thing. `path`: its name as it appears in keys, where a long or secret name is a hash."""
+class ObjectId(NamedTuple):
+    """Identifies an object. `path`: its name as it appears in keys, where a long or secret name is a hash."""
 
     kind: str
     path: Names
@@ -42,17 +42,17 @@ class ThingId(NamedTuple):
 
 
 class Model:
-    """Describes the things of one kind in a store. Methods that read raise DataLossError for a bad row."""
+    """Describes the objects of one kind in a store. Methods that read raise DataLossError for a bad row."""
 
     KIND: ClassVar[str]
-    PLACES: ClassVar[tuple[str, ...]]
+    PREFIXES: ClassVar[tuple[str, ...]]
     """The first elements of its keys."""
     EXPIRING: ClassVar[Mapping[str, Clear]] = {}
     """What `upkeep` calls, by the name under which it reports the result."""
     NAMES_OWNERS: ClassVar[bool] = False
-    """Whether its things have owners in a store without encryption, too. Then it implements `forget`."""
+    """Whether its objects have owners in a store without encryption, too. Then it implements `forget`."""
     FORGETS_EXPIRED: ClassVar[bool] = False
-    """Whether `forget` also deletes the owner's expired things. If not, `EXPIRING` has to."""
+    """Whether `forget` also deletes the owner's expired objects. If not, `EXPIRING` has to."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
@@ -60,30 +60,30 @@ class Model:
     # ---- keys
 
     def path_of(self, names: Names) -> Names | None:
-        """Return the path of the thing that a key belongs to, or lists.
+        """Return the path of the object that a key belongs to, or lists.
 
-        Empty: the key does not name it, or several things share the row. None: the row belongs to no thing.
+        Empty: the key does not name it, or several objects share the row. None: the row belongs to no object.
         """
         return names[1:2]
 
     def path_named(self, name: str) -> Names:
-        """Return the path of the thing that a user names. Raises InvalidArgumentError."""
+        """Return the path of the object that a user names. Raises InvalidArgumentError."""
         return (id_component(name, self.KIND, "name"),)
 
     def is_list_row(self, names: Names) -> bool:
-        """Return whether a row of a thing is one that `lists` rebuilds."""
+        """Return whether a row of an object is one that `lists` rebuilds."""
         return False
 
     def root(self, path: Names) -> bytes | None:
-        """Return the key of the root; None: the thing exists while it has any row."""
+        """Return the key of the root; None: the object exists while it has any row."""
         return None
 
     def prefixes(self, path: Names) -> list[Names]:
-        """Return how the keys of the thing's own rows begin."""
-        return [(place, *path) for place in self.PLACES]
+        """Return how the keys of the object's own rows begin."""
+        return [(prefix, *path) for prefix in self.PREFIXES]
 
     def order_of(self, row: Row) -> int:
-        """Return a row's place in the order in which its thing's rows must be written; 0: any order
+        """Return a row's position in the order in which its object's rows must be written; 0: any order
         will do.
         """
         return 0
@@ -91,15 +91,15 @@ class Model:
     # ---- reading
 
     async def logs(self, path: Names) -> list[LogRows]:
-        """Return the logs that the thing may have."""
+        """Return the logs that the object may have."""
         return []
 
     async def held(self, path: Names) -> list[Names]:
-        """Return the prefixes of the thing's rows that are keyed by a random id, such as a log's entries."""
+        """Return the prefixes of the object's rows that are keyed by a random id, such as a log's entries."""
         return [prefix for log in await self.logs(path) for prefix in await log.prefixes()]
 
     async def held_keys(self, path: Names) -> list[bytes]:
-        """Return the keys of rows that the thing needs, but that lack its name. Forks share some of them."""
+        """Return the keys of rows that the object needs, but that lack its name. Forks share some of them."""
         return [key for log in await self.logs(path) for key in await log.keys()]
 
     async def keys_under(self, prefixes: Sequence[Names], limit: int | None = None) -> list[bytes]:
@@ -113,32 +113,32 @@ class Model:
         return None if key is None else await self.store.get(key)
 
     async def exists(self, path: Names) -> bool:
-        """Return whether the store has the thing, whole or not."""
+        """Return whether the store has the object, whole or not."""
         if self.root(path) is None:
             return bool(await self.keys_under(self.prefixes(path), 1))
         return await self.root_row(path) is not None
 
     async def clear_leftover_root(self, path: Names, backup: Model) -> None:
-        """Delete a root that was left over by a deletion, if `backup` has the thing to restore."""
+        """Delete a root that was left over by a deletion, if `backup` has the object to restore."""
 
     async def owner(self, path: Names) -> str | None:
-        """Return the thing's owner, if it has one."""
+        """Return the object's owner, if it has one."""
         async for row in scan(self.store, *span_of(self.prefixes(path)[0]), limit=1):
             return row.owner
         return None
 
     async def check(self, path: Names) -> None:
-        """Raise DataLossError if an existing thing lacks a row that its other rows refer to."""
+        """Raise DataLossError if an existing object lacks a row that its other rows refer to."""
         for log in await self.logs(path):
             await log.check()
 
     async def lists(self, path: Names) -> list[Put]:
-        """Return the rows that should list the thing."""
+        """Return the rows that should list the object."""
         return []
 
     async def family(self, path: Names) -> tuple[Names, int]:
-        """Return the name of the group of things that must be restored in order, and this thing's place in
-        it.
+        """Return the name of the group of objects that must be restored in order, and this object's position
+        in it.
 
         An empty name means that it is in no such group.
         """
@@ -149,21 +149,21 @@ class Model:
         return (), 0
 
     async def check_restorable(self, path: Names, earlier: Self) -> None:
-        """Raise ConflictError if it would harm other things to bring this one back from an earlier store."""
+        """Raise ConflictError if it would harm other objects to bring this one back from an earlier store."""
         for log in await earlier.logs(path):
             await log.check_fits(self.store)
 
     # ---- writing
 
     async def accept_loss(self, path: Names) -> None:
-        """Let readers use the rest of a thing that is not whole, if that gives no wrong result."""
+        """Let readers use the rest of an object that is not whole, if that gives no wrong result."""
 
     async def forget(self, owner: str, timeout: Timeout) -> int:
-        """Delete an owner's things from a store without encryption, and return their number."""
+        """Delete an owner's objects from a store without encryption, and return their number."""
         raise NotImplementedError
 
     async def delete(self, path: Names) -> None:
-        """Delete all rows of the thing, even if it is not whole."""
+        """Delete all rows of the object, even if it is not whole."""
 
         async def prepare() -> Change:
             root = await self.root_row(path)
@@ -186,7 +186,7 @@ class Model:
             await delete_in_batches(self.store, *span_of(prefix))
 
     async def repair_lists(self, path: Names, listed: Collection[bytes]) -> None:
-        """Make the lists agree with the thing. `listed`: the keys that list it now."""
+        """Make the lists agree with the object. `listed`: the keys that list it now."""
         root = await self.root_row(path)
         wanted = await self.lists(path)
         missing = [each for each in wanted if each.key not in listed]
@@ -197,18 +197,18 @@ class Model:
             await log.repair()
 
     async def repair_shared(self, paths: Collection[Names]) -> None:
-        """Repair the links and indexes that these things share with others, after a restore or a delete."""
+        """Repair the links and indexes that these objects share with others, after a restore or a delete."""
 
 
 class RecordModel(Model):
-    """Things that are records in one place; see `base.records`."""
+    """Objects that are records in one prefix; see `base.records`."""
 
     LISTS: ClassVar[tuple[str, ...]]
     OWNER_LIST: ClassVar[str | None] = None
     """The list whose keys go on with the owner's name. The move to encryption replaces that by a hash."""
 
     def records(self, path: Names) -> Records[Any]:
-        """Return the records among which the thing is."""
+        """Return the records among which the object is."""
         raise NotImplementedError
 
     @override
@@ -227,10 +227,10 @@ class RecordModel(Model):
 
     @override
     def prefixes(self, path: Names) -> list[Names]:
-        return [(self.PLACES[0], "record", *path)]
+        return [(self.PREFIXES[0], "record", *path)]
 
     async def record(self, path: Names) -> Any:
-        """Return the thing's record, or None."""
+        """Return the object's record, or None."""
         row = await self.root_row(path)
         return None if row is None else self.records(path).of_row(row)
 

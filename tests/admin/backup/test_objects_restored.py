@@ -1,4 +1,4 @@
-"""`restore --into` brings things back whole, and leaves alone what has moved on."""
+"""`restore --into` brings objects back whole, and leaves alone what has moved on."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 import raftstate
-from raftstate.admin.backup.into.restore_things import ThingRestorer
+from raftstate.admin.backup.into.restore_objects import ObjectRestorer
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.models.base.tuples import pack
-from raftstate.models.things.things import Things
+from raftstate.models.objects.registry import Objects
 from raftstate.testing import JobDriver
 from tests.admin.backup.random_work import OWNERS, Site, seen, work
 from tests.models.memory_store import MemoryStore
@@ -212,7 +212,7 @@ def test_an_interrupted_restore_is_finished_by_the_next(
         chat.append(random.Random(number).randbytes(600_000))
         flow.checkpoint(number, events=[{"type": "saved"}])
     site.back_up()
-    before, write, calls = seen(site)[name], ThingRestorer._write, []
+    before, write, calls = seen(site)[name], ObjectRestorer._write, []
     chat.delete()
     flow.delete()
 
@@ -222,7 +222,7 @@ def test_an_interrupted_restore_is_finished_by_the_next(
             raise raftstate.DeadlineError("the store is gone")
         await write(*arguments)
 
-    monkeypatch.setattr(ThingRestorer, "_write", write_all_but_the_last)
+    monkeypatch.setattr(ObjectRestorer, "_write", write_all_but_the_last)
     assert site.run("restore", site.backup, "--into", site.url, "--only", name, "--timeout", 60).code != 0
     assert site.said("c") == []
     assert [site.restore("--only", name)["things_written"] for _ in range(2)] == [1, 0]
@@ -317,9 +317,9 @@ def test_deleted_memories_come_back_also_if_they_were_learned(site: Site) -> Non
 
 
 def test_a_queue_and_an_id_may_have_colons() -> None:
-    things = Things(MemoryStore())
-    assert str(things.named("job:a:b:c")) == "job b:c of queue a"
-    assert str(things.named(r"job:a\:b:c")) == "job c of queue a:b"
+    objects = Objects(MemoryStore())
+    assert str(objects.named("job:a:b:c")) == "job b:c of queue a"
+    assert str(objects.named(r"job:a\:b:c")) == "job c of queue a:b"
 
 
 @gate

@@ -1,6 +1,6 @@
-"""Shares the capacity of a worker's pool among its queues. A *place* is room for one running job.
+"""Shares the capacity of a worker's pool among its queues. A *slot* is room for one running job.
 
-The worker has one runner for each queue. The runners take turns at claiming the free places.
+The worker has one runner for each queue. The runners take turns at claiming the free slots.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ class RunningJob:
             self.task.cancel()
 
 
-class Places:
+class Slots:
     """Counts the tries under one lease, and keeps a line of the runners that want more.
 
-    Only the first runner in the line may claim jobs, so two never take the same place. A runner is known by
+    Only the first runner in the line may claim jobs, so two never take the same slot. A runner is known by
     the event that wakes it.
     """
 
@@ -40,7 +40,7 @@ class Places:
         self.pool = pool
         self.tries: set[RunningJob] = set()
         self.only_to_record: set[RunningJob] = set()
-        """The tries that only have their result left to store. Their places count as free."""
+        """The tries that only have their result left to store. Their slots count as free."""
         self._line: list[asyncio.Event] = []
 
     def room(self, runner: asyncio.Event) -> int:
@@ -67,7 +67,7 @@ class Places:
             self._line[0].set()
 
     def forget(self, ended: RunningJob) -> None:
-        """Free the place of a try."""
+        """Free the slot of a try."""
         self.tries.discard(ended)
         self.only_to_record.discard(ended)
         self.wake()

@@ -1,6 +1,7 @@
 """Describes jobs to the tools that work on all models; see `model`.
 
-`queue.stored.rows` has their layout. Unlike most things, a job is tied to others by its group and its parent.
+`queue.stored.rows` has their layout. Unlike most objects, a job is tied to others by its group and its
+parent.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from raftstate.models.base.records import Records, id_component
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Timeout
 from raftstate.models.base.tuples import Element, unpack
+from raftstate.models.objects.model import Names, RecordModel
 from raftstate.models.queue.all_queues import clear_queues, queues
 from raftstate.models.queue.stored.labels import label_index_rows
 from raftstate.models.queue.stored.parents import children_by_end, link_in, notify_parent
@@ -26,7 +28,6 @@ from raftstate.models.queue.stored.record import JobRecord, group_component, own
 from raftstate.models.queue.stored.rows import BY_KEY, RUNNING, WAITING, JobRows
 from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.queue.stored.wait_record import JobLink, Parent
-from raftstate.models.things.model import Names, RecordModel
 from raftstate.protocol.operations import Delete, Put
 
 _OTHER_LISTS = "waiting turn", "ended", *BY_KEY, "slot", "warned"
@@ -39,7 +40,7 @@ class Jobs(RecordModel):
     """Jobs and schedules. A path is the queue and the id."""
 
     KIND = "job"
-    PLACES = ("queue",)
+    PREFIXES = ("queue",)
     LISTS = (*WAITING, *RUNNING, *_OTHER_LISTS, *_LISTS_BY_AGE)
     EXPIRING = {"jobs": clear_queues}
     NAMES_OWNERS = True

@@ -1,4 +1,4 @@
-"""Interrupts a backup, and reads what a place with backups holds."""
+"""Interrupts a backup, and reads what a location with backups holds."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from raftstate._util.compression import zstd
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import Files
-from raftstate.admin.backup.opening import open_place
+from raftstate.admin.backup.opening import open_location
 from raftstate.admin.backup.reader import read_parts, select
 from raftstate.client import AsyncClient
 from raftstate.errors import StorageError
@@ -24,14 +24,14 @@ async def interrupt_backup(client: AsyncClient, files: Files, at: str, **options
         files.write(path, content)
 
     with pytest.MonkeyPatch.context() as patch:
-        failing = open_place(files.name)
+        failing = open_location(files.name)
         patch.setattr(failing, "write", write)
         with pytest.raises(StorageError, match="cut short"):
             await take(client, failing, **options)
 
 
 def holding(files: Files, wanted: bytes) -> list[str]:
-    """Return the files of a place that hold these bytes, as they are or when they are decompressed."""
+    """Return the files of a location that hold these bytes, as they are or when they are decompressed."""
     found = []
     for path in files.list():
         content = files.read(path)

@@ -5,7 +5,7 @@ Most rows are only written again, which encrypts them. Rows of an object with an
 that owner's key. Index rows that have an owner's name in their key are replaced by rows with the owner's
 hash.
 
-`things.MODELS` says whose a row is. Only jobs and memories need more, because their values change, too.
+`registry.MODELS` says whose a row is. Only jobs and memories need more, because their values change, too.
 
 A row is *in clear* if its value is not encrypted. `names` always means the elements of a row's key.
 """
@@ -36,13 +36,13 @@ from raftstate.models.conversation import keys as chat_keys
 from raftstate.models.conversation.index import ConversationIndex, IndexRow, owner_named_in
 from raftstate.models.memory.rows import KIND as MEMORY
 from raftstate.models.memory.rows import MemoryRows, head_of
+from raftstate.models.objects.jobs import Jobs
+from raftstate.models.objects.kinds import Conversations, Workflows
+from raftstate.models.objects.model import Names, ObjectId, RecordModel
+from raftstate.models.objects.registry import Objects
 from raftstate.models.queue.stored.labels import label_index_rows
 from raftstate.models.queue.stored.record import JobRecord, group_component, lists_of, with_owner
 from raftstate.models.queue.stored.rows import COPIED, RUNNING, JobRows
-from raftstate.models.things.jobs import Jobs
-from raftstate.models.things.kinds import Conversations, Workflows
-from raftstate.models.things.model import Names, RecordModel, ThingId
-from raftstate.models.things.things import Things
 from raftstate.models.workflow.expiry import INDEX as WORKFLOW_INDEX
 from raftstate.models.workflow.payments import lives
 from raftstate.protocol.compare import where
@@ -63,10 +63,10 @@ class Mover:
     def __init__(self, store: Store, holds_lock: Any) -> None:
         self._store = store
         self._holds_lock = holds_lock
-        self._things = Things(store)
-        models = self._things.models.values()
+        self._objects = Objects(store)
+        models = self._objects.models.values()
         self._owner_lists: dict[Names, Records[Any]] = {
-            (model.PLACES[0], model.OWNER_LIST): model.records(())
+            (model.PREFIXES[0], model.OWNER_LIST): model.records(())
             for model in models
             if isinstance(model, RecordModel) and model.OWNER_LIST
         }
@@ -128,14 +128,14 @@ class Mover:
                 return owner
         if kind == WORKFLOW_INDEX and second != CHECKED:
             return await self._index_row_owner(row, second)
-        if kind == lives.PLACE:
+        if kind == lives.PREFIX:
             return lives.life_in(row).owner
         if kind == "log" and third in ("entry", "id", "reads"):
             return await self._branch_owner(second, names[3])
-        thing = self._things.thing_of(row.key)
-        if thing is not None and thing.kind in self._owned_kinds:
-            return await self._things.models[thing.kind].owner(thing.path)
-        is_held = thing is None and not self._things.stands_alone(row.key)
+        obj = self._objects.object_of(row.key)
+        if obj is not None and obj.kind in self._owned_kinds:
+            return await self._objects.models[obj.kind].owner(obj.path)
+        is_held = obj is None and not self._objects.stands_alone(row.key)
         return (await self._read_held_owners()).get(names[:3]) if is_held else None
 
     async def _read_held_owners(self) -> dict[Names, str | None]:
@@ -144,13 +144,13 @@ class Mover:
             if self._held_owners is None:
                 owners: dict[Names, str | None] = {}
 
-                async def read(thing: ThingId) -> None:
-                    model = self._things.models[thing.kind]
-                    if prefixes := await model.held(thing.path):
-                        owners.update(dict.fromkeys(prefixes, await model.owner(thing.path)))
+                async def read(obj: ObjectId) -> None:
+                    model = self._objects.models[obj.kind]
+                    if prefixes := await model.held(obj.path):
+                        owners.update(dict.fromkeys(prefixes, await model.owner(obj.path)))
 
                 await gather_in_batches(
-                    read, [*await self._things.all(self._owned_kinds - {Conversations.KIND})]
+                    read, [*await self._objects.all(self._owned_kinds - {Conversations.KIND})]
                 )
                 self._held_owners = owners
         return self._held_owners
@@ -293,7 +293,7 @@ class Mover:
         head = replace(head, birth=token_bytes(16))
         old = MemoryRows(self._store, head.owner, None)
         new = MemoryRows(self._store, head.owner, None)
-        new.use_hashed_place()
+        new.use_hashed_prefix()
         if await self._store.get(new.head_key) is not None:
             if not head.count:  # erased, as advised below; the notes of `learn_from` have kept the head
                 await self._copy_notes(old, new)

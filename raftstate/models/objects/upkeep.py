@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftstate.models.agent.timeouts import fire_timeouts
 from raftstate.models.base.store import Store, Timeout
-from raftstate.models.things.things import MODELS
+from raftstate.models.objects.registry import MODELS
 
 
 async def upkeep(store: Store, timeout: Timeout) -> dict[str, int]:

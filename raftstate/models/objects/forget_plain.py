@@ -7,8 +7,8 @@ from raftstate.errors import ConflictError, FailedPreconditionError
 from raftstate.models.base.arguments import owner_component
 from raftstate.models.base.store import Store, Timeout
 from raftstate.models.conversation.lists import conversations
-from raftstate.models.things.kinds import Conversations
-from raftstate.models.things.things import MODELS
+from raftstate.models.objects.kinds import Conversations
+from raftstate.models.objects.registry import MODELS
 
 log = hiding_logger(__name__)
 
@@ -16,7 +16,7 @@ _PASSES_MAX = 10
 
 
 async def forget_plain(store: Store, owner: str, timeout: Timeout) -> int:
-    """Delete an owner's things in all models, and return their number. The store must not be encrypted."""
+    """Delete an owner's objects in all models, and return their number. The store must not be encrypted."""
     owner_component(owner, "store")  # only checks the name
     models = [model(store) for model in MODELS if model.NAMES_OWNERS]
     count = 0
@@ -37,7 +37,7 @@ async def forget_plain(store: Store, owner: str, timeout: Timeout) -> int:
                 f" {forks!r:.200}. Delete those, or delete it to leave them the messages. Then forget again"
             )
     log.warning(
-        "deleted %d things of an owner. This store is not encrypted, so its history and its backups still"
+        "deleted %d objects of an owner. This store is not encrypted, so its history and its backups still"
         " have them. The frameworks' own data, such as LangGraph's threads, have no owner here, and stay",
         count,
     )

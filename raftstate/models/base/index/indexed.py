@@ -1,12 +1,12 @@
-"""Keeps the index entry of one workflow or thread (a *thing*) up to date.
+"""Keeps the index entry of one workflow or thread (an *object*) up to date.
 
 Each write updates the entry in the same transaction. It adds no compare for that, so writers don't conflict.
 Instead, the response shows which entry was replaced. If another writer had changed it, a second transaction
 deletes that writer's list rows. If the process dies first, readers delete those rows, because they don't
 match the entry.
 
-A role may have the rights to a thing, but not to the index. Such a client writes past the index, and
-the checks in `lists` find its things.
+A role may have the rights to an object, but not to the index. Such a client writes past the index, and
+the checks in `lists` find its objects.
 """
 
 from __future__ import annotations
@@ -43,18 +43,18 @@ _may_write: WeakKeyDictionary[Store, dict[str, bool]] = WeakKeyDictionary()
 
 
 class Indexed(Expiry):
-    """A thing with a `keep` and an entry in an index. Subclasses say how to describe it."""
+    """An object with a `keep` and an entry in an index. Subclasses say how to describe it."""
 
-    PLACE: ClassVar[str]
+    PREFIX: ClassVar[str]
 
     def __init__(self, store: Store, prefix: tuple[Element, ...], name: str) -> None:
         super().__init__(store, prefix, name)
-        self._index = IndexRows(store, self.PLACE)
+        self._index = IndexRows(store, self.PREFIX)
         self.entry: IndexEntry | None = None
         """The entry as it was last read or written."""
 
     async def describe(self, timeout: Timeout) -> IndexEntry:
-        """Return the entry of the thing, from its own rows."""
+        """Return the entry of the object, from its own rows."""
         raise NotImplementedError
 
     async def _source_intervals(self, timeout: Timeout) -> list[Interval]:
@@ -76,13 +76,13 @@ class Indexed(Expiry):
             try:
                 row = await self._store.get(self._index.entry_key(self._name), timeout=timeout)
             except PermissionDeniedError:
-                self._rights[self.PLACE] = False
+                self._rights[self.PREFIX] = False
             else:
                 self.entry = entry_in(row)
 
     async def _is_indexed(self, timeout: Timeout) -> bool:
         """Return whether this client keeps the index."""
-        if (known := self._rights.get(self.PLACE)) is not None:
+        if (known := self._rights.get(self.PREFIX)) is not None:
             return known
         if self._store.is_one_commit and getattr(self._store.outside, "_has_users", True):
             # Within `together`, a refusal would come only with the final commit. So probe with a no-op
@@ -90,11 +90,11 @@ class Indexed(Expiry):
             try:
                 await send(self._store.outside, Change((), (Delete(self._index.key()),)), timeout)
             except PermissionDeniedError:
-                self._rights[self.PLACE] = False
-        return self._rights.setdefault(self.PLACE, True)
+                self._rights[self.PREFIX] = False
+        return self._rights.setdefault(self.PREFIX, True)
 
     def due_after(self, change: Change) -> int:
-        """Return the end of the thing's `keep` after a change; 0: it has none."""
+        """Return the end of the object's `keep` after a change; 0: it has none."""
         for each in change.operations:
             if type(each) is Put and each.key == self._key:
                 return msgspec.msgpack.decode(each.value, type=Stamp).due_ms
@@ -108,7 +108,7 @@ class Indexed(Expiry):
         otherwise: Sequence[Any],
         timeout: Timeout,
     ) -> Committed:
-        """Commit a change of the thing through its store, with its new entry; None: it is deleted."""
+        """Commit a change of the object through its store, with its new entry; None: it is deleted."""
         if not await self._is_indexed(timeout):
             return await send(store, change, timeout, otherwise)
         old, self.entry = self.entry, entry  # a write that is sent meanwhile replaces the new one
@@ -127,7 +127,7 @@ class Indexed(Expiry):
             done = await send(store, change + Change((), index_operations), timeout, otherwise)
         except PermissionDeniedError:
             unindexed = await send(store, change, timeout, otherwise)
-            self._rights[self.PLACE] = False
+            self._rights[self.PREFIX] = False
             return unindexed
         finally:
             if self.entry is entry and not (done and done.succeeded):
@@ -176,12 +176,12 @@ class Indexed(Expiry):
             try:
                 await self.repair(timeout)
             except PermissionDeniedError:
-                self._rights[self.PLACE] = False
+                self._rights[self.PREFIX] = False
 
     async def repair(
         self, timeout: Timeout, stale_keys: Collection[bytes] = (), *, always: bool = False
     ) -> tuple[IndexEntry | None, IndexEntry | None]:
-        """Rebuild the entry and its list rows from the thing. Return the old entry and the new one.
+        """Rebuild the entry and its list rows from the object. Return the old entry and the new one.
 
         `stale_keys`: further list rows to delete, unless the new entry needs them. `always`: rewrite the
         entry even if it has not changed.

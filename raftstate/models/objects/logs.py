@@ -77,14 +77,14 @@ class LogRows(Log):
     async def entries_in(self, store: Store) -> list[bytes]:
         """Return the keys of those of its entries that another store has."""
         head = await self.head()
-        return [] if head is None else await LogRows(store, self._place)._entry_keys(head)
+        return [] if head is None else await LogRows(store, self._prefix)._entry_keys(head)
 
     async def check_fits(self, store: Store) -> None:
         """Raise ConflictError if, in another store, this log and a relative would use one position twice."""
         head = await self.head()
         if head is None:
             return
-        for reader in await LogRows(store, self._place)._readers(head, None):
+        for reader in await LogRows(store, self._prefix)._readers(head, None):
             if dict(reader.past).get(head.branch, 0) > head.length:
                 raise ConflictError(
                     f"a fork was made of a later {self._unit}; delete the fork, or restore a later revision"
