@@ -33,7 +33,7 @@ CACHES = {
     "raftstate.integrations.langgraph.listing": {"_THREADS_KEPT": 8},
     "raftstate.integrations.langgraph.reading": {"_RECENT_BYTES_MAX": 16 << 10},
     "raftstate.integrations.langgraph.task_writes": {"_NAMESPACES_MAX": 8},
-    "raftstate.models.base.ownership": {"_THINGS_KEPT": 8},
+    "raftstate.models.base.ownership": {"_OBJECTS_KEPT": 8},
     "raftstate.models.memory.index": {"KEPT_MAX": 8},
     "raftstate.models.queue.run.kept_rows": {"KEEP_S": KEEP_S},
     "raftstate.models.queue.stored.rows": {"_QUEUES_KEPT": 8},

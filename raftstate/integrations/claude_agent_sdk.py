@@ -20,7 +20,7 @@ from claude_agent_sdk import fold_session_summary
 
 import raftstate
 from raftstate.errors import ConflictError
-from raftstate.integrations._shared.batches import PART_BYTES, parts
+from raftstate.integrations._shared.batches import TXN_BYTES, in_batches
 from raftstate.integrations._shared.chats.claude_rows import NAME_BYTES_MAX, SUMMARY, Transcript, pointer_to
 from raftstate.integrations._shared.clients import for_asyncio
 from raftstate.models.base.arguments import name_component
@@ -69,7 +69,7 @@ class RaftSessionStore:
         items = [(entry.get("uuid") or None, json.dumps(entry).encode()) for entry in entries]
         transcript = self._open(key)
         store = self._sessions.of(transcript.session, self._owner)
-        for part in parts(items, lambda item: min(len(item[1]), PART_BYTES + 1)):
+        for part in in_batches(items, lambda item: min(len(item[1]), TXN_BYTES + 1)):
             await self._append(store, key, transcript, part)
 
     async def _append(
@@ -83,7 +83,7 @@ class RaftSessionStore:
         log = transcript.log
         row_key = transcript.summary_key
         id, text = items[0]
-        large = text if len(text) > PART_BYTES else b""
+        large = text if len(text) > TXN_BYTES else b""
         if large:  # `parts` puts a large entry into a part of its own
             items = [(id, pointer_to(large))]
 

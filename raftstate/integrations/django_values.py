@@ -1,6 +1,6 @@
 """The values of Django's cache without pickle: each comes back as it was given, or is refused.
 
-A value is stored as plain data. If that loses a type, a *note* is stored with it:
+A value is stored as plain data. If that loses a type, a note is stored with it:
 
     ["safe", None]              a SafeString, which a template doesn't escape again
     ["zone", [name, offset]]    a datetime in a time zone

@@ -1,7 +1,7 @@
 """Reads the pairs of a full copy from a store.
 
 The node and this program work at the same time: the node reads the next page while the last one is converted,
-and the next part while the last one is stored.
+and the next segment while the last one is stored.
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ _SEND_S = 0.001
 
 
 class BaseReader:
-    """Reads all pairs but the wrapped keys, in order, part by part. Use it in `async with`.
+    """Reads all pairs but the wrapped keys, in order, segment by segment. Use it in `async with`.
 
     Args:
         client: a client that has seen the revision.
         revision: the revision to read.
         after: begin after this key; empty: at the first one.
-        part_bytes: a part is complete when its records take this much memory.
+        segment_bytes: a segment is complete when its records take this much memory.
     """
 
-    def __init__(self, client: AsyncClient, revision: int, after: bytes, part_bytes: int) -> None:
+    def __init__(self, client: AsyncClient, revision: int, after: bytes, segment_bytes: int) -> None:
         self._client = client
         self._revision = revision
-        self._part_bytes = part_bytes
-        self._parts: asyncio.Queue[list[BackupRecord] | Exception] = asyncio.Queue()
+        self._segment_bytes = segment_bytes
+        self._segments: asyncio.Queue[list[BackupRecord] | Exception] = asyncio.Queue()
         self._page = self._ask(after, _PAGE_PAIRS_FIRST)
-        self._reading = asyncio.create_task(self._read_parts())
+        self._reading = asyncio.create_task(self._read_segments())
 
     async def __aenter__(self) -> Self:
         return self
@@ -51,13 +51,13 @@ class BaseReader:
     async def __aexit__(self, *exception: object) -> None:
         await cancel_all([self._reading, self._page])
 
-    async def next_part(self) -> list[BackupRecord]:
-        """Return the records of the next part; empty: there are no more. Raises as `AsyncClient.range`."""
-        part = await self._parts.get()
-        self._parts.task_done()
-        if isinstance(part, Exception):
-            raise part
-        return part
+    async def next_segment(self) -> list[BackupRecord]:
+        """Return the records of the next segment; empty: there are no more. Raises as `AsyncClient.range`."""
+        segment = await self._segments.get()
+        self._segments.task_done()
+        if isinstance(segment, Exception):
+            raise segment
+        return segment
 
     def _ask(self, after: bytes, limit: int) -> asyncio.Future[kv_pb2.RangeResponse]:
         request = kv_pb2.RangeRequest(
@@ -71,7 +71,7 @@ class BaseReader:
         client = self._client
         return asyncio.ensure_future(client._read(RANGE, client._in_session(request, "session"), None))
 
-    async def _read_parts(self) -> None:
+    async def _read_segments(self) -> None:
         records: list[BackupRecord] = []
         size = 0
         limit = _PAGE_PAIRS_FIRST
@@ -98,7 +98,7 @@ class BaseReader:
                         )
                     )
                     size += pair_bytes
-                    if size >= self._part_bytes:
+                    if size >= self._segment_bytes:
                         await self._hand_over(records)
                         records = []
                         size = 0
@@ -106,10 +106,10 @@ class BaseReader:
             if records:
                 await self._hand_over(records)
             await self._hand_over([])
-        except Exception as error:  # noqa: BLE001 - `next_part` raises it
+        except Exception as error:  # noqa: BLE001 - `next_segment` raises it
             await self._hand_over(error)
 
-    async def _hand_over(self, part: list[BackupRecord] | Exception) -> None:
-        """Wait until `next_part` has taken a part, so that parts don't pile up behind a slow upload."""
-        self._parts.put_nowait(part)
-        await self._parts.join()
+    async def _hand_over(self, segment: list[BackupRecord] | Exception) -> None:
+        """Wait until `next_segment` has taken one, so that segments don't pile up behind a slow upload."""
+        self._segments.put_nowait(segment)
+        await self._segments.join()

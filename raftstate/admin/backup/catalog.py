@@ -1,8 +1,7 @@
 """Lists the backups in a location, reads and writes their files, and removes those that are not needed.
 
-A chain is a full copy and the changes after it, stored in files called
-parts. A `chain` file lists the parts of a finished chain, and a `begun` file those of an unfinished copy; see
-`layout`.
+A chain's `chain` file lists its segments of a finished chain, and a `begun` file those of an unfinished copy;
+see `layout`.
 """
 
 from __future__ import annotations
@@ -24,10 +23,10 @@ from raftstate.admin.backup.layout import (
     LOCATION_FILE,
     Chain,
     LocationNote,
-    Part,
-    PartNote,
+    Segment,
+    SegmentNote,
     is_chain_folder,
-    is_part,
+    is_segment,
     kind_of,
     last_revision_of,
     seal,
@@ -37,7 +36,7 @@ from raftstate.admin.backup.layout import (
 )
 from raftstate.admin.backup.locations import ArchivedError, Files, RefusedError
 from raftstate.admin.backup.proof import location_id_of
-from raftstate.admin.backup.reader_marks import has_readers, marked, old_marks
+from raftstate.admin.backup.reader_pins import has_readers, old_pins, pinned
 from raftstate.admin.backup.retention import kept_points
 from raftstate.errors import DataLossError, FailedPreconditionError, StorageError, WrongClusterError
 
@@ -51,8 +50,8 @@ minutes, in which no changes are stored.
 """
 
 
-class MissingPartError(DataLossError):
-    """A chain's list names a part that doesn't exist. If the list is outdated, the part may be merged."""
+class MissingSegmentError(DataLossError):
+    """A chain's list names a segment that doesn't exist. If the list is outdated, it may be merged."""
 
 
 def _folder_of(path: str) -> str:
@@ -75,7 +74,7 @@ def _newest_files(paths: Iterable[str], kind: str) -> list[str]:
 
 def _is_leftover(path: str) -> bool:
     """Return whether a backup wrote this file. In a location without lists, such a file is a leftover."""
-    return path.startswith(LOCATION_FILE) or is_part(path) or is_key_file(path)
+    return path.startswith(LOCATION_FILE) or is_segment(path) or is_key_file(path)
 
 
 def _map(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
@@ -145,7 +144,7 @@ class Catalog:
             return chains[0].cluster_id
 
     def birth(self) -> int:
-        """Return the birth of the cluster whose backups these are; 0: none is recorded."""
+        """Return the founding id of the cluster whose backups these are; 0: none is recorded."""
         with suppress(DataLossError):
             birth = self.location().birth
             if birth:
@@ -157,7 +156,7 @@ class Catalog:
         """Check that the location belongs to a cluster, and return its ids. An empty location is assigned to
         it.
 
-        A location without a birth accepts any. `renew` then records it.
+        A location without a founding id accepts any. `renew` then records it.
 
         Raises:
             WrongClusterError: the location holds backups of another cluster.
@@ -188,7 +187,7 @@ class Catalog:
                 f"{self.files.name} holds encryption keys of another cluster, or damaged ones; give another"
                 " location"
             )
-        # The keys may be those of another birth, which the backup has yet to check.
+        # The keys may be those of another founding id, which the backup has yet to check.
         new = LocationNote(id=secrets.token_hex(8), cluster_id=cluster_id, birth=0 if has_keys else birth)
         if not self.files.create(LOCATION_FILE, seal(new)):
             return
@@ -217,7 +216,7 @@ class Catalog:
         return True
 
     def recovered_location(self) -> LocationNote | None:
-        """Return what `backup.json` had, from the newest chain with a mark. None: there is no such chain."""
+        """Return what `backup.json` had, from the newest chain with a marker. None: there is none."""
         for chain in (*reversed(self.chains()), self.begun()):
             if chain is not None and chain.mark is not None:
                 return LocationNote(
@@ -327,7 +326,7 @@ class Catalog:
         last = max((chain.last for chain in chains), default=0)
         writer = max((chain.writer for chain in chains), default=0)
         # A backup saves the newest list under its own token before it removes the files of earlier ones.
-        later = (path for path in filter(is_part, listing) if writer_of(path) >= writer)
+        later = (path for path in filter(is_segment, listing) if writer_of(path) >= writer)
         folders = {_folder_of(path) for path in later if last_revision_of(path) > last}
         lost = {}
         doubts = []
@@ -358,14 +357,14 @@ class Catalog:
             begun = self._read_list(path)
         except DataLossError:
             return False
-        return begun is not None and sum(part.records for part in begun.base) < begun.base_keys
+        return begun is not None and sum(segment.records for segment in begun.base) < begun.base_keys
 
     def current(self, chain: Chain) -> Chain | None:
         """Return the list that a chain has now; None: the chain was removed. Raises as `chains`."""
         return next((each for each in self.chains() if each.folder == chain.folder), None)
 
     def begun(self) -> Chain | None:
-        """Return the newest unfinished copy that can be continued, because all its stored parts are there.
+        """Return the newest unfinished copy that can be continued, because all its stored segments are there.
 
         A copy that began before a finished one was given up. It is still here if a reader kept it from being
         removed, and it may hold an erased value.
@@ -374,7 +373,7 @@ class Catalog:
         for path in reversed(_newest_files(self.files.list(), "begun")):
             with suppress(DataLossError):  # a damaged one can't be continued
                 chain = None if _folder_of(path) <= finished else self._read_list(path)
-                if chain is not None and not self.incomplete_parts(chain):
+                if chain is not None and not self.incomplete_segments(chain):
                     return chain
         return None
 
@@ -383,42 +382,50 @@ class Catalog:
         return None if file is None else unseal(f"{self.files.name}/{path}", file, Chain)
 
     def save(self, chain: Chain) -> None:
-        """Write the list of a chain's parts. From then on, the chain can be restored."""
+        """Write the list of a chain's segments. From then on, the chain can be restored."""
         self.files.write(chain.file("chain"), seal(chain))
         self.has_chain = True
 
     def save_begun(self, chain: Chain) -> None:
-        """Write the list of the parts that an unfinished copy has so far."""
+        """Write the list of the segments that an unfinished copy has so far."""
         self.files.write(chain.file("begun"), seal(chain))
 
-    def read(self, chain: Chain, note: PartNote) -> Part:
-        """Return the content of a part. Raises `DataLossError` if it is missing, archived or damaged."""
+    def read(self, chain: Chain, note: SegmentNote) -> Segment:
+        """Return the content of a segment. Raises `DataLossError` if it is missing, archived or damaged."""
         path = chain.path(note)
         file = self.files.read(path)
         if file is None:
-            raise MissingPartError(f"{self.files.name}/{path} is missing")
+            raise MissingSegmentError(f"{self.files.name}/{path} is missing")
         return unpack(f"{self.files.name}/{path}", note, file)
 
-    def incomplete_parts(self, chain: Chain) -> list[str]:
-        """Return the paths of a chain's parts that are missing or have the wrong size. This reads no part."""
+    def incomplete_segments(self, chain: Chain) -> list[str]:
+        """Return the paths of a chain's segments that are missing or have the wrong size. This reads none."""
         sizes = self.files.sizes(chain.folder)
-        return [chain.path(part) for part in chain.parts if sizes.get(chain.path(part)) != part.bytes]
+        return [
+            chain.path(segment)
+            for segment in chain.segments
+            if sizes.get(chain.path(segment)) != segment.bytes
+        ]
 
     def why_unreadable(self, chain: Chain) -> str:
-        """Probe each part of a chain, and return why one can't be read now. Empty: all can be read."""
+        """Probe each segment of a chain, and return why one can't be read now. Empty: all can be read."""
 
-        def probe(part: PartNote) -> str:
-            path = chain.path(part)
+        def probe(segment: SegmentNote) -> str:
+            path = chain.path(segment)
             try:
                 return "" if self.files.probe(path) else f"{self.files.name}/{path} is missing"
             except DataLossError as error:
                 return error.message
 
-        problems = {part: why for part, why in zip(chain.parts, _map(probe, chain.parts), strict=True) if why}
+        problems = {
+            segment: why
+            for segment, why in zip(chain.segments, _map(probe, chain.segments), strict=True)
+            if why
+        }
         if not problems:
             return ""
-        listed = set((self.current(chain) or chain).parts)  # a running backup may have merged some
-        return next((why for part, why in problems.items() if part in listed), "")
+        listed = set((self.current(chain) or chain).segments)  # a running backup may have merged some
+        return next((why for segment, why in problems.items() if segment in listed), "")
 
     # ---- removal
 
@@ -429,18 +436,18 @@ class Catalog:
         needed = {LOCATION_FILE}
         chains = self.chains()
         for chain in chains:
-            needed |= {chain.file("chain"), *map(chain.path, chain.parts)}
+            needed |= {chain.file("chain"), *map(chain.path, chain.segments)}
         listed = set(map(_folder_of, _newest_files(self.files.list(), "chain")))
         damaged = listed - {each.folder for each in chains}
         if begun is not None:
-            needed |= {begun.file("begun"), *map(begun.path, begun.parts)}
+            needed |= {begun.file("begun"), *map(begun.path, begun.segments)}
         ours = (path for path in paths if is_chain_folder(_folder_of(path)) or path.startswith(LOCATION_FILE))
         return [path for path in ours if path not in needed and _folder_of(path) not in damaged]
 
     def remove(self, paths: Collection[str]) -> None:
         """Remove files that no chain lists any more. If there are readers, leave this to a later backup.
 
-        A reader that still uses an old list of a chain set its mark before it read that list, so the mark is
+        A reader that still uses an old list of a chain set its pin before it read that list, so the pin is
         seen here.
         """
         if paths and not has_readers(self.files):
@@ -453,13 +460,13 @@ class Catalog:
         nothing is removed, and `warn` is called.
 
         Args:
-            keep: how many restore points to keep. Those of a chain with missing or truncated parts are not
+            keep: how many restore points to keep. Those of a chain with missing or truncated segments are not
                 counted.
             warn: called with a message for the user.
             every_s: see `kept_points`.
         """
         chains = self.chains()
-        whole = [chain for chain in chains if not self.incomplete_parts(chain)]
+        whole = [chain for chain in chains if not self.incomplete_segments(chain)]
         points = [point for chain in whole for point in chain.points]
         kept = {point.revision for point in kept_points(points, keep, every_s)}
         old = [chain for chain in chains[:-1] if kept.isdisjoint(point.revision for point in chain.points)]
@@ -482,7 +489,7 @@ class Catalog:
         if has_readers(self.files):
             return False
         # All `chain` files first. If only the newest was removed, an older one would become valid, and list
-        # parts that no longer exist.
+        # segments that no longer exist.
         for path in self.files.list(chain.folder):
             if kind_of(path) == "chain":
                 self.files.remove(path)
@@ -493,9 +500,9 @@ class Catalog:
         _map(self.files.remove, self.files.list(chain.folder))
         return True
 
-    def remove_old_marks(self) -> None:
-        """Remove readers' marks that no longer count. They may be another user's, so a refusal only warns."""
-        for path in old_marks(self.files):
+    def remove_old_pins(self) -> None:
+        """Remove readers' pins that no longer count. They may be another user's, so a refusal only warns."""
+        for path in old_pins(self.files):
             try:
                 self.files.remove(path)
             except RefusedError as error:
@@ -507,4 +514,4 @@ class Catalog:
 
         Yields False if this user can't write to the location. Then chains may be removed.
         """
-        return marked(self.files)
+        return pinned(self.files)

@@ -20,10 +20,10 @@ from raftstate.admin.backup.layout import (
     FORMAT_WITH_USERS,
     BackupRecord,
     Chain,
+    HistoryMarker,
     LocationNote,
-    Mark,
-    Part,
-    PartNote,
+    Segment,
+    SegmentNote,
     base_name,
     changes_name,
     pack,
@@ -31,7 +31,7 @@ from raftstate.admin.backup.layout import (
 from raftstate.admin.backup.lease_ends import HELD_TTL_MS_MAX
 from raftstate.admin.backup.locations import Files, run_to_end
 from raftstate.admin.backup.pending import PendingChanges, memory_bytes
-from raftstate.admin.backup.proof import Marks, count_keys
+from raftstate.admin.backup.proof import Markers, count_keys
 from raftstate.admin.backup.times import Times
 from raftstate.admin.backup.users import UserSaver
 from raftstate.client import AsyncClient, AsyncLock
@@ -39,12 +39,12 @@ from raftstate.errors import DataLossError, OutOfRangeError
 from raftstate.models.base.records import later_ms
 from raftstate.server.machine.limits import SHORT_KEY_BYTES_MAX
 
-PART_BYTES = 16 << 20
-"""A part is complete when its records take this much memory. So several parts fit into memory, and little is
-repeated after a lost connection.
+SEGMENT_BYTES = 16 << 20
+"""A segment is complete when its records take this much memory. So several segments fit into memory, and
+little is repeated after a lost connection.
 """
 _END_SLACK_MS = 1_000
-"""A part with changes records ends this much later, so that the next listing doesn't seem to move them."""
+"""A segment with changes records ends this much later, so that the next listing doesn't seem to move them."""
 
 
 class Progress(NamedTuple):
@@ -56,16 +56,16 @@ class Progress(NamedTuple):
 
 
 class Target(NamedTuple):
-    """The state that a backup copies: the store at a mark's revision, with its time and number of keys."""
+    """The state that a backup copies: the store at a marker's revision, with its time and number of keys."""
 
-    mark: Mark
+    mark: HistoryMarker
     time_ms: int
     keys: int
 
 
 def is_full(pending: PendingChanges) -> bool:
-    """Return whether the pending changes fill a part."""
-    return pending.bytes >= PART_BYTES
+    """Return whether the pending changes fill a segment."""
+    return pending.bytes >= SEGMENT_BYTES
 
 
 def _fit_format(chain: Chain, records: list[BackupRecord]) -> Chain:
@@ -90,21 +90,21 @@ class ChainWriter:
 
     def __post_init__(self) -> None:
         files = self._catalog.files
-        self._parts = PartWriter(self._client, files, self._lock)
-        self.marks = Marks(self._client, self._lock, files.name)
+        self._segments = SegmentWriter(self._client, files, self._lock)
+        self.markers = Markers(self._client, self._lock, files.name)
         self.keys = KeyFileWriter(self._client, files, self.location, self._lock.token, self._confirm)
 
     def provisional(self) -> ChainWriter:
         """Return a writer for another task. It saves chains as unfinished copies, which no restore sees."""
         other = copy(self)
-        other._parts = copy(self._parts)
+        other._segments = copy(self._segments)
         other._is_provisional = True
         return other
 
     async def _confirm(self) -> None:
         """Raise unless the location still belongs to this cluster, and its lock to this process."""
         await to_thread(self._catalog.confirm, self.location)
-        await self.marks.confirm()
+        await self.markers.confirm()
 
     async def _with_users(self, chain: Chain) -> Chain:
         users = await self._users.read()
@@ -134,7 +134,7 @@ class ChainWriter:
         # If the lock is held now, it was also held when the last list was saved. So the next holder reads
         # that list, which has none of these files. They may even be removed after the lock is lost.
         if paths:
-            await self.marks.confirm()
+            await self.markers.confirm()
             await run_to_end(self._catalog.remove, paths)
 
     # ---- the base
@@ -164,7 +164,7 @@ class ChainWriter:
 
     async def _why_not_continued(self, begun: Chain) -> str:
         """Return why an unfinished copy can't be continued, or "" if it can."""
-        unproven = await self.marks.why_unproven(begun)
+        unproven = await self.markers.why_unproven(begun)
         unreadable = await to_thread(self._catalog.why_unreadable, begun)
         if unreadable:
             return f"is not whole: {unreadable}"
@@ -182,7 +182,7 @@ class ChainWriter:
         """
         base = replace(begun, changes=(), added_keys=0)
         await self.save_begun(base)
-        await self.remove([begun.path(part) for part in begun.changes])
+        await self.remove([begun.path(segment) for segment in begun.changes])
         return base
 
     async def _continue_base(self, chain: Chain) -> Chain:
@@ -190,26 +190,28 @@ class ChainWriter:
         revision = chain.base_revision
         chain = self.keys.stamp(chain)
         after = bytes.fromhex(chain.base[-1].last_key) if chain.base else b""
-        async with BaseReader(self._client, revision, after, PART_BYTES) as reader:
+        async with BaseReader(self._client, revision, after, SEGMENT_BYTES) as reader:
             while True:
-                records = await reader.next_part()
+                records = await reader.next_segment()
                 if chain.base and not records:
                     break
-                part = await self._parts.base_part(records, revision)
+                segment = await self._segments.base_segment(records, revision)
                 name = base_name(len(chain.base), chain.writer)
-                note = await self._parts.store(chain, name, part, revision, revision, chain.base_time_ms)
+                note = await self._segments.store(
+                    chain, name, segment, revision, revision, chain.base_time_ms
+                )
                 chain = _fit_format(replace(chain, base=(*chain.base, note)), records)
                 if not records:
                     break
                 await self.save_begun(chain)
-                pair_count = sum(part.records for part in chain.base)
-                size = sum(part.content_bytes for part in chain.base)
+                pair_count = sum(segment.records for segment in chain.base)
+                size = sum(segment.content_bytes for segment in chain.base)
                 self._progress(Progress(pair_count, size, chain.base_keys))
         return await self._finish_base(chain)
 
     async def _finish_base(self, chain: Chain) -> Chain:
         """Save a chain whose base is complete. If its number of keys is wrong, remove it and raise."""
-        copied = sum(part.records for part in chain.base)
+        copied = sum(segment.records for segment in chain.base)
         # Count again, because an erase removes a key from the past, too.
         if copied != chain.base_keys and copied != await count_keys(self._client, chain.base_revision):
             await self.remove(await to_thread(self._catalog.files.list, chain.folder))
@@ -223,10 +225,10 @@ class ChainWriter:
 
     async def has_renewals(self, chain: Chain) -> bool:
         """Return whether a chain lacks the end of a lease. Short leases are renewed too often to count."""
-        return await self._parts.has_renewals(chain)
+        return await self._segments.has_renewals(chain)
 
-    async def store_up_to(self, chain: Chain, mark: Mark) -> Chain:
-        """Add all changes up to a mark to a chain, and return the extended chain.
+    async def store_up_to(self, chain: Chain, mark: HistoryMarker) -> Chain:
+        """Add all changes up to a marker to a chain, and return the extended chain.
 
         Raises `OutOfRangeError` if changes were compacted before they were read.
         """
@@ -235,25 +237,28 @@ class ChainWriter:
         async with PendingChanges(self._client) as pending:
             return await self.store_pending(chain, mark, pending)
 
-    async def store_pending(self, chain: Chain, mark: Mark, pending: PendingChanges) -> Chain:
+    async def store_pending(self, chain: Chain, mark: HistoryMarker, pending: PendingChanges) -> Chain:
         """Do the same as `store_up_to`, and leave the later changes pending."""
-        times = Times(self._client, chain.parts[-1].time_ms)
+        times = Times(self._client, chain.segments[-1].time_ms)
         await pending.read_after(chain.last)
         while chain.last < mark.revision:
             self._lock.check()
             known = pending.revision
             await pending.settle()
             if pending.revision == known:
-                await self.marks.confirm()  # a store that went back may never reach the mark
+                await self.markers.confirm()  # a store that went back may never reach the marker
             if pending.revision >= mark.revision or is_full(pending):
                 chain = await self._add_changes(chain, mark, pending, times)
         return chain
 
-    async def _add_changes(self, chain: Chain, mark: Mark, pending: PendingChanges, times: Times) -> Chain:
-        """Store the pending changes of all complete revisions up to a mark as a new part of the chain.
+    async def _add_changes(
+        self, chain: Chain, mark: HistoryMarker, pending: PendingChanges, times: Times
+    ) -> Chain:
+        """Store the pending changes of all complete revisions up to a marker as a new segment of the chain.
 
-        Previous parts that are less than twice as large are merged into the new one. This keeps the number of
-        parts small, and each change is rewritten only a few times, even if changes are stored every second.
+        Previous segments that are less than twice as large are merged into the new one. This keeps the number
+        of segments small, and each change is rewritten only a few times, even if changes are stored every
+        second.
         """
         last = min(pending.revision, mark.revision)
         if last <= chain.last:
@@ -265,14 +270,14 @@ class ChainWriter:
             raise DataLossError(f"the store's history has lost changes up to revision {last:,}")
         versions = [each.version for each in records]  # 1: a new key; 0: a deletion
         added_keys = chain.added_keys + versions.count(1) - versions.count(0)
-        ttls, ends_ms = await self._parts.leases_of_changes(chain, records)
+        ttls, ends_ms = await self._segments.leases_of_changes(chain, records)
         moments, time_ms = await times.take(last)
         kept = chain.changes
         # One more record, so that the size is not 0 if the revisions changed nothing.
         size = memory_bytes(sum(len(each.key) + len(each.value) for each in records), len(records) + 1)
         while kept:
             earlier_size = memory_bytes(kept[-1].content_bytes, kept[-1].records)
-            if earlier_size >= 2 * size or earlier_size + size > PART_BYTES:
+            if earlier_size >= 2 * size or earlier_size + size > SEGMENT_BYTES:
                 break
             earlier = await to_thread(self._catalog.read, chain, kept[-1])
             records = [*earlier.records, *records]
@@ -282,21 +287,23 @@ class ChainWriter:
             first = kept[-1].first
             kept = kept[:-1]
             size += earlier_size
-        part = Part(records, ttls, moments, ends_ms)
-        note = await self._parts.store(chain, changes_name(last, chain.writer), part, first, last, time_ms)
-        self._parts.note_ends(chain, note, ends_ms)
+        segment = Segment(records, ttls, moments, ends_ms)
+        note = await self._segments.store(
+            chain, changes_name(last, chain.writer), segment, first, last, time_ms
+        )
+        self._segments.note_ends(chain, note, ends_ms)
         stored = self.keys.stamp(replace(chain, changes=(*kept, note), mark=mark, added_keys=added_keys))
         stored = await self.save(_fit_format(stored, records))
-        await self.remove([chain.path(part) for part in chain.changes[len(kept) :]])
+        await self.remove([chain.path(segment) for segment in chain.changes[len(kept) :]])
         return stored
 
 
-# ---- the parts of a chain, which are its data files; `layout` has the format
+# ---- the segments of a chain, which are its data files; `layout` has the format
 
 
 @dataclass(eq=False)
-class PartWriter:
-    """Writes parts for the holder of a location's lock. Each task needs its own."""
+class SegmentWriter:
+    """Writes segments for the holder of a location's lock. Each task needs its own."""
 
     _client: AsyncClient
     _files: Files
@@ -305,22 +312,22 @@ class PartWriter:
     """The times to live of leases, in ms, by their ids."""
     _ends_ms: dict[int, int] = field(default_factory=dict)
     """When the leases of the last listing end, by their ids."""
-    _recorded: tuple[PartNote | None, dict[int, int]] = field(default_factory=lambda: (None, {}))
-    """The last part with changes that this has written, and the ends that its chain has up to there."""
+    _recorded: tuple[SegmentNote | None, dict[int, int]] = field(default_factory=lambda: (None, {}))
+    """The last segment with changes that this has written, and the ends that its chain has up to there."""
     _base_revision: int = 0
     """The last base for which the leases were listed."""
 
     async def store(
-        self, chain: Chain, name: str, part: Part, first: int, last: int, time_ms: int
-    ) -> PartNote:
-        """Write a part, and return its entry for the chain's list. See `PartNote` for the arguments."""
+        self, chain: Chain, name: str, segment: Segment, first: int, last: int, time_ms: int
+    ) -> SegmentNote:
+        """Write a segment, and return its entry for the chain's list. See `SegmentNote` for the arguments."""
         self._lock.check()
-        records = part.records
+        records = segment.records
 
-        def write() -> PartNote:
-            file = pack(part)
+        def write() -> SegmentNote:
+            file = pack(segment)
             self._files.write(f"{chain.folder}/{name}", file)
-            return PartNote(
+            return SegmentNote(
                 name=name,
                 first=first,
                 last=last,
@@ -334,19 +341,19 @@ class PartWriter:
 
         return await run_to_end(write)
 
-    async def base_part(self, records: list[BackupRecord], revision: int) -> Part:
-        """Return a part of the base of a revision, with its leases."""
+    async def base_segment(self, records: list[BackupRecord], revision: int) -> Segment:
+        """Return a segment of the base of a revision, with its leases."""
         lease_ids = {record.lease for record in records} - {0}
         if lease_ids and revision != self._base_revision:
             await self._list_leases(lease_ids)
             self._base_revision = revision
         ttls = self._ttls_of(lease_ids)
-        return Part(records, ttls, ends_ms={id: self._ends_ms.get(id, 0) for id in ttls})
+        return Segment(records, ttls, ends_ms={id: self._ends_ms.get(id, 0) for id in ttls})
 
     async def leases_of_changes(
         self, chain: Chain, records: list[BackupRecord]
     ) -> tuple[dict[int, int], dict[int, int]]:
-        """Return `leases` and `ends_ms` for a chain's next part."""
+        """Return `leases` and `ends_ms` for a chain's next segment."""
         lease_ids = {record.lease for record in records}
         await self._list_leases(lease_ids)
         return self._ttls_of(lease_ids), self._moved_ends(chain)
@@ -356,14 +363,14 @@ class PartWriter:
         await self._list_leases(self._ttls.keys())
         return any(self._ttls[id] > HELD_TTL_MS_MAX for id in self._moved_ends(chain))
 
-    def note_ends(self, chain: Chain, note: PartNote, ends_ms: dict[int, int]) -> None:
-        """Remember the ends in a chain's next part."""
+    def note_ends(self, chain: Chain, note: SegmentNote, ends_ms: dict[int, int]) -> None:
+        """Remember the ends in a chain's next segment."""
         recorded = self._recorded_in(chain) | ends_ms
         self._recorded = note, {id: recorded[id] for id in self._ends_ms}
 
     def _recorded_in(self, chain: Chain) -> dict[int, int]:
         note, ends_ms = self._recorded
-        return ends_ms if note == chain.parts[-1] else {}
+        return ends_ms if note == chain.segments[-1] else {}
 
     def _moved_ends(self, chain: Chain) -> dict[int, int]:
         recorded = self._recorded_in(chain)

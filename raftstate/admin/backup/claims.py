@@ -1,9 +1,9 @@
 """Lets one process at a time assign an empty location to its cluster.
 
 Two clusters share no lock, and a location may have no way to write a file only if it is new. Some services
-even ignore that condition in silence. So a process writes a *claim*, an empty file with a random name, and
-then lists the location. It goes on only if it sees no other claim. Of two processes, the one that lists later
-always sees the other's claim.
+even ignore that condition in silence. So a process writes a *claim file*, an empty file with a random name,
+and then lists the location. It goes on only if it sees no other claim. Of two processes, the one that lists
+later always sees the other's claim.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from raftstate._util.logs import hiding_logger
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import BackupRecord
 from raftstate.admin.backup.pending import PendingChanges
-from raftstate.admin.backup.reader import Selection, read_changes_after, read_parts
+from raftstate.admin.backup.reader import Selection, read_changes_after, read_segments
 from raftstate.admin.backup.saved_rows import SavedRows
 from raftstate.client import AsyncClient
 from raftstate.errors import DataLossError, OutOfRangeError, PermissionDeniedError
@@ -78,8 +78,8 @@ class Endings:
         for chain in catalog.chains() if self._open else ():
             try:
                 if chain.base_revision > self._known_revision:
-                    parts = read_parts(catalog, Selection(chain, chain.base_revision))
-                    self._read_copy(record for part in parts for record in part.records)
+                    segments = read_segments(catalog, Selection(chain, chain.base_revision))
+                    self._read_copy(record for segment in segments for record in segment.records)
                     self._known_revision = chain.base_revision
                 for last, records in read_changes_after(catalog, chain, self._known_revision):
                     self._read_changes(records)

@@ -3,8 +3,8 @@ revision.
 
     keys/<W>-a, keys/<W>-b      two copies. W is the writer's fencing token, as in `layout`
 
-A forgotten key must leave the location, but parts never change. So the rows under `wrapped_keys.PREFIX` enter
-no part, and this file is replaced instead. Every restore takes it, unless the store was still plain.
+A forgotten key must leave the location, but segments never change. So the rows under `wrapped_keys.PREFIX`
+enter no segment, and this file is replaced instead. Every restore takes it, unless the store was still plain.
 
 A writer replaces one copy, then the other, and then removes the files of earlier writers. Only after that
 does it save a chain with later changes. So after a crash, each of its copies opens all data that can be

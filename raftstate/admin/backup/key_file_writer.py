@@ -104,8 +104,8 @@ class KeyFileWriter:
         version = max(chain.format_version, FORMAT_WITH_KEYS)
         return msgspec.structs.replace(chain, format_version=version, keys_revision=self._revision)
 
-    def are_in_parts_of(self, chain: Chain) -> bool:
-        """Return whether a chain without a key file has the keys in its parts, like other rows."""
+    def are_in_segments_of(self, chain: Chain) -> bool:
+        """Return whether a chain without a key file has the keys in its segments, like other rows."""
         return (
             not chain.keys_revision and self._first_created is not None and self._first_created <= chain.last
         )

@@ -1,26 +1,26 @@
 """The files of a backup, and how they are encoded. Old backups must stay readable, so change this with care.
 
-A *location*, the folder or bucket with the backups of one cluster, contains:
+A location, the folder or bucket with the backups of one cluster, contains:
 
-    backup.json                 the id of the location, and the id and birth of the cluster that it belongs to
+    backup.json                 the id of the location, and the id and founding id of its cluster
     backup.json.<random>.claim  exists for a moment, while an empty location is assigned: see `claims`
     <base revision>/            a chain: a full copy as of one revision, and the changes after it
-        base-00000-W            the first part of the copy, sorted by key; then base-00001-W, ...
-        changes-<last>-W        all changes after the previous part up to revision `last`, in their order
-        chain-W.json            lists the parts with their sizes and checksums; written after the parts
+        base-00000-W            the first segment of the copy, sorted by key; then base-00001-W, ...
+        changes-<last>-W        all changes after the previous segment up to revision `last`, in their order
+        chain-W.json            lists the segments with their sizes and checksums; written after the segments
         begun-W.json            the same list for an unfinished copy, which can't be restored yet
     keys/                       the wrapped encryption keys, if the store has any: see `key_file`
-    reading/                    exists while a restore or `verify` runs: see `reader_marks`
+    reading/                    exists while a restore or `verify` runs: see `reader_pins`
 
 W is the fencing token of the lock that the writer held. A paused process may lose the lock during a write,
 and finish the write after another process has taken the lock. The token keeps their files apart. If a folder
 has several chain-W.json, only the one with the highest token is valid.
 
-Revisions and tokens in file names have 20 digits, so that the names sort by number. A listed part never
-changes: if new changes are merged with it, the result is a new file. Parts that no valid chain-W.json lists
-are ignored. A finished chain keeps its begun-W.json until the next backup.
+Revisions and tokens in file names have 20 digits, so that the names sort by number. A listed segment never
+changes: if new changes are merged with it, the result is a new file. Segments that no valid chain-W.json
+lists are ignored. A finished chain keeps its begun-W.json until the next backup.
 
-A part is MessagePack compressed with zstd. The JSON files contain a checksum of their content, because a
+A segment is MessagePack compressed with zstd. The JSON files contain a checksum of their content, because a
 flipped digit in a size or a revision would otherwise go unnoticed.
 """
 
@@ -50,7 +50,7 @@ LOCATION_FILE = "backup.json"
 _PACK_LEVEL = 3
 _REVISION_DIGITS = 20
 _CHAIN_FILE = re.compile(rf"\d{{{_REVISION_DIGITS}}}/(chain|begun)-\d{{{_REVISION_DIGITS}}}\.json", re.ASCII)
-_PART_FILE = re.compile(rf"\d{{{_REVISION_DIGITS}}}/(base|changes)-\d+-\d{{{_REVISION_DIGITS}}}", re.ASCII)
+_SEGMENT_FILE = re.compile(rf"\d{{{_REVISION_DIGITS}}}/(base|changes)-\d+-\d{{{_REVISION_DIGITS}}}", re.ASCII)
 
 T = TypeVar("T")
 
@@ -60,7 +60,7 @@ class LocationNote(msgspec.Struct, frozen=True, kw_only=True):
 
     `id` identifies the location, because the same folder can have several paths or URLs. `cluster_id` is the
     cluster whose backups the location holds. A cluster that begins anew from its settings has the same id,
-    but another `birth`. 0: the store has no birth, or the file lacks this field.
+    but another `birth`. 0: the store has no founding id, or the file lacks this field.
     """
 
     format_version: int = _FIRST_FORMAT
@@ -87,7 +87,7 @@ class Moment(msgspec.Struct, array_like=True, frozen=True):
     time_ms: int
 
 
-class Mark(msgspec.Struct, frozen=True):
+class HistoryMarker(msgspec.Struct, frozen=True):
     """A random value that a backup put under a key at a revision. See `proof`."""
 
     key: str
@@ -95,13 +95,13 @@ class Mark(msgspec.Struct, frozen=True):
     revision: int
 
 
-class Part(msgspec.Struct, array_like=True, frozen=True):
-    """The content of a part.
+class Segment(msgspec.Struct, array_like=True, frozen=True):
+    """The content of a segment.
 
-    `leases`: the time to live, in ms, of each lease that the records name. `times`: when some of the part's
-    revisions existed. `ends_ms`: when leases end unless they are renewed, in ms since 1970. A part of the
-    base has those of its own leases. A part with changes has at least all that are new or have moved since
-    the earlier parts. None: the file lacks this field.
+    `leases`: the time to live, in ms, of each lease that the records name. `times`: when some of the
+    segment's revisions existed. `ends_ms`: when leases end unless they are renewed, in ms since 1970. A
+    segment of the base has those of its own leases. A segment with changes has at least all that are new or
+    have moved since the earlier segments. None: the file lacks this field.
     """
 
     records: list[BackupRecord]
@@ -110,19 +110,19 @@ class Part(msgspec.Struct, array_like=True, frozen=True):
     ends_ms: dict[int, int] | None = None
 
 
-class PartNote(msgspec.Struct, frozen=True, kw_only=True):
-    """The entry for one part in a chain's list.
+class SegmentNote(msgspec.Struct, frozen=True, kw_only=True):
+    """The entry for one segment in a chain's list.
 
     Attributes:
         name: the file's name.
-        first, last: the part holds all changes of these revisions and those between them. For a part of the
-            base, both are the base's revision.
+        first, last: the segment holds all changes of these revisions and those between them. For a segment of
+            the base, both are the base's revision.
         records: the number of records.
         bytes: the size of the file.
         content_bytes: the size of all keys and values.
         sha256: the checksum of the file, as `sha256sum` prints it.
         time_ms: a time at which revision `last` existed.
-        last_key: for a part of the base, its last key, in hexadecimal.
+        last_key: for a segment of the base, its last key, in hexadecimal.
     """
 
     name: str
@@ -166,8 +166,8 @@ class Chain(msgspec.Struct, frozen=True, kw_only=True):
         birth: as in `LocationNote`, for a location that has lost that file or forbids replacing it.
         writer: the fencing token of the lock that the writer of this list held.
         base_time_ms: a time at which the base's revision existed.
-        base: the parts of the full copy.
-        changes: the parts with changes.
+        base: the segments of the full copy.
+        changes: the segments with changes.
         points: the restore points: the last revision of each backup, and when the backup ended.
         keys_revision: the key file must be of this revision or a later one; 0: the chain needs none.
         mark: proves that a store has this chain's history. Its revision is `last` or a later one. None: the
@@ -183,11 +183,11 @@ class Chain(msgspec.Struct, frozen=True, kw_only=True):
     writer: int
     base_revision: int
     base_time_ms: int
-    base: tuple[PartNote, ...] = ()
-    changes: tuple[PartNote, ...] = ()
+    base: tuple[SegmentNote, ...] = ()
+    changes: tuple[SegmentNote, ...] = ()
     points: tuple[Moment, ...] = ()
     keys_revision: int = 0
-    mark: Mark | None = None
+    mark: HistoryMarker | None = None
     base_keys: int = 0
     added_keys: int = 0
     users: SavedUsers | None = None
@@ -203,13 +203,13 @@ class Chain(msgspec.Struct, frozen=True, kw_only=True):
         return self.changes[-1].last if self.changes else self.base_revision
 
     @property
-    def parts(self) -> tuple[PartNote, ...]:
-        """All parts, in the order in which they are restored."""
+    def segments(self) -> tuple[SegmentNote, ...]:
+        """All segments, in the order in which they are restored."""
         return self.base + self.changes
 
-    def path(self, part: PartNote) -> str:
-        """Return the path of a part."""
-        return f"{self.folder}/{part.name}"
+    def path(self, segment: SegmentNote) -> str:
+        """Return the path of a segment."""
+        return f"{self.folder}/{segment.name}"
 
     def file(self, kind: Literal["chain", "begun"]) -> str:
         """Return the path of the file that holds this list. `begun`: the copy is unfinished."""
@@ -243,28 +243,28 @@ def kind_of(path: str) -> str:
     return found[1] if found else ""
 
 
-def is_part(path: str) -> bool:
-    """Return whether a path is that of a part."""
-    return _PART_FILE.fullmatch(path) is not None
+def is_segment(path: str) -> bool:
+    """Return whether a path is that of a segment."""
+    return _SEGMENT_FILE.fullmatch(path) is not None
 
 
 def base_name(number: int, writer: int) -> str:
-    """Return the name of a part of a base."""
+    """Return the name of a segment of a base."""
     return f"base-{number:05}-{writer:0{_REVISION_DIGITS}}"
 
 
 def changes_name(last: int, writer: int) -> str:
-    """Return the name of a part with the changes up to a revision."""
+    """Return the name of a segment with the changes up to a revision."""
     return f"changes-{last:0{_REVISION_DIGITS}}-{writer:0{_REVISION_DIGITS}}"
 
 
 def writer_of(path: str) -> int:
-    """Return the token in the path of a part."""
+    """Return the token in the path of a segment."""
     return int(path[-_REVISION_DIGITS:])
 
 
 def last_revision_of(path: str) -> int:
-    """Return the last revision of the part with a path."""
+    """Return the last revision of the segment with a path."""
     folder, _, name = path.partition("/")
     kind, number, _ = name.split("-")
     return int(number if kind == "changes" else folder)
@@ -299,25 +299,25 @@ def unseal(name: str, file: bytes, kind: type[T]) -> T:
         raise DataLossError(f"{name} is damaged, or is not a backup file: {error}") from error
 
 
-_part_encoder = msgspec.msgpack.Encoder()
-_part_decoder = msgspec.msgpack.Decoder(Part)
+_segment_encoder = msgspec.msgpack.Encoder()
+_segment_decoder = msgspec.msgpack.Decoder(Segment)
 
 
-def pack(part: Part) -> bytes:
-    """Return the file of a part."""
-    return zstd.compress(_part_encoder.encode(part), _PACK_LEVEL)
+def pack(segment: Segment) -> bytes:
+    """Return the file of a segment."""
+    return zstd.compress(_segment_encoder.encode(segment), _PACK_LEVEL)
 
 
-def unpack(path: str, note: PartNote, file: bytes) -> Part:
-    """Return the content of a part. Raises `DataLossError` if it doesn't match its entry in the chain."""
+def unpack(path: str, note: SegmentNote, file: bytes) -> Segment:
+    """Return the content of a segment. Raises `DataLossError` if it doesn't match its entry in the chain."""
     if len(file) != note.bytes:
         raise DataLossError(f"{path} is damaged: it has {len(file):,} bytes instead of {note.bytes:,}")
     if hashlib.sha256(file).hexdigest() != note.sha256:
         raise DataLossError(f"{path} is damaged: its content does not match its checksum")
     try:
-        part = _part_decoder.decode(zstd.decompress(file))
+        segment = _segment_decoder.decode(zstd.decompress(file))
     except (zstd.ZstdError, msgspec.DecodeError, UnicodeDecodeError) as error:
         raise DataLossError(f"{path} can't be read, though its checksum matches: {error}") from error
-    if len(part.records) != note.records:
-        raise DataLossError(f"{path} holds {len(part.records)} records, and should hold {note.records}")
-    return part
+    if len(segment.records) != note.records:
+        raise DataLossError(f"{path} holds {len(segment.records)} records, and should hold {note.records}")
+    return segment

@@ -88,7 +88,7 @@ class PendingChanges:
     def has_news(self, revision: int) -> bool:
         """Return whether any key besides the backups' locks has changed after the last stored revision.
 
-        If locks counted, two backups of an idle store would store each other's marks for ever.
+        If locks counted, two backups of an idle store would store each other's markers for ever.
         """
         if self.keys_revision > revision:
             return True

@@ -1,9 +1,9 @@
 """Proves that a backup comes from the store's own history, and that it lacks no key.
 
 A store that goes back to an old copy keeps its id, and gives out the same revisions again. It may even repeat
-the same writes. So only a random value can tell the two histories apart. A backup puts one, a *mark*, into
-the key of its own lock. Then it reads the store up to the mark's revision, checks that the mark is still
-there, and saves it with the chain. A store whose history has that mark has everything before it, too.
+the same writes. So only a random value can tell the two histories apart. A backup puts one, a history marker,
+into the key of its own lock. Then it reads the store up to the marker's revision, checks that the marker is
+still there, and saves it with the chain. A store whose history has that marker has everything before it, too.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 
-from raftstate.admin.backup.layout import Chain, Mark
+from raftstate.admin.backup.layout import Chain, HistoryMarker
 from raftstate.client import AsyncClient, AsyncLock, KeyValue, Put, where
 from raftstate.errors import LockLostError
 from raftstate.protocol import wrapped_keys
@@ -22,24 +22,24 @@ from raftstate.server.machine.types import BIRTH_SINCE
 LOCKS_PREFIX = PREFIX + b"lock/"
 _BIRTH_POLLS = 100
 _BIRTH_POLL_S = 0.05
-"""A new cluster takes writes at once, but gets its birth only with its leader's next heartbeat."""
+"""A new cluster takes writes at once, but gets its founding id only with its leader's next heartbeat."""
 
 
-class Marks:
-    """The marks of one holder of a location's lock. `location`: its name, for messages."""
+class Markers:
+    """The markers of one holder of a location's lock. `location`: its name, for messages."""
 
     def __init__(self, client: AsyncClient, lock: AsyncLock, location: str) -> None:
         self._client = client
         self._lock = lock
         self._location = location
         self._run = secrets.token_hex(8)
-        """The prefix of all marks that this object puts."""
+        """The prefix of all markers that this object puts."""
         self._revision = lock.token
-        """The revision of the latest mark. No other program writes the lock's key."""
+        """The revision of the latest marker. No other program writes the lock's key."""
         self._one_at_a_time = asyncio.Lock()
 
-    async def put(self) -> Mark:
-        """Put a new mark, if the store still has the previous one. Raises as `confirm`.
+    async def put(self) -> HistoryMarker:
+        """Put a new marker, if the store still has the previous one. Raises as `confirm`.
 
         Its revision is above those of all writes that were acknowledged before.
         """
@@ -52,16 +52,16 @@ class Marks:
             if not result.succeeded:
                 raise self._lost()
             self._revision = result.revision
-            return Mark(pair.key.decode(), value, result.revision)
+            return HistoryMarker(pair.key.decode(), value, result.revision)
 
     async def confirm(self) -> KeyValue:
-        """Return the lock's pair. Raises `LockLostError` if the lock or the latest mark is gone.
+        """Return the lock's pair. Raises `LockLostError` if the lock or the latest marker is gone.
 
         `AsyncLock.check` alone is not enough: it relies on this machine's clock, which stops while a virtual
         machine is paused.
         """
         self._lock.check()
-        revision = self._revision  # another task may put a mark during the read
+        revision = self._revision  # another task may put a marker during the read
         pair = await self._client.get(self._lock.key)
         if pair is None or pair.create_revision != self._lock.token or pair.mod_revision < revision:
             raise self._lost()
@@ -70,13 +70,13 @@ class Marks:
     async def why_unproven(self, chain: Chain) -> str:
         """Return why a chain can't be continued. Empty: it comes from this store's history.
 
-        Raises `OutOfRangeError` if the chain's mark is compacted.
+        Raises `OutOfRangeError` if the chain's marker is compacted.
         """
         mark = chain.mark
         if mark is None:
             return "does not record whether it is of this store's past"
         if mark.value.startswith(self._run):
-            return ""  # each later mark has proven it
+            return ""  # each later marker has proven it
         if mark.revision < self._revision:
             pair = await self._client.get(mark.key, revision=mark.revision)
             if pair is not None and pair.value == mark.value.encode():
@@ -90,14 +90,14 @@ class Marks:
         )
 
 
-def location_id_of(mark: Mark) -> str:
-    """Return the id of the location for which a mark was put. The lock is named after it."""
+def location_id_of(mark: HistoryMarker) -> str:
+    """Return the id of the location for which a marker was put. The lock is named after it."""
     return mark.key.removeprefix(LOCKS_PREFIX.decode()).partition("/")[0]
 
 
 async def read_birth(client: AsyncClient) -> int:
-    """Return the cluster's birth; 0: its engine or its machine version has none, or it doesn't come."""
-    # A node that is behind may not know the birth. The node that answers this read does.
+    """Return the cluster's founding id; 0: its engine or its machine version has none, or it doesn't come."""
+    # A node that is behind may not know the founding id. The node that answers this read does.
     await client.get(LAST_KEY)
     for _ in range(_BIRTH_POLLS):
         nodes = await client.status()

@@ -1,7 +1,6 @@
 """Reads backups: finds the chain for a revision or a time, returns its content, and checks it for damage.
 
-A *location* is the folder or bucket with the backups. A *chain* is a full copy of the store, its *base*, plus
-the changes after it, stored in files called *parts*. `layout` has the format.
+`layout` has the format of chains and their segments.
 """
 
 from __future__ import annotations
@@ -15,9 +14,9 @@ from operator import attrgetter
 
 import msgspec
 
-from raftstate.admin.backup.catalog import LOCATION_LOST, Catalog, MissingPartError
+from raftstate.admin.backup.catalog import LOCATION_LOST, Catalog, MissingSegmentError
 from raftstate.admin.backup.key_file import KeyFile, check_key_file, read_key_file
-from raftstate.admin.backup.layout import BackupRecord, Chain, Moment, Part, PartNote, SavedUsers
+from raftstate.admin.backup.layout import BackupRecord, Chain, Moment, SavedUsers, Segment, SegmentNote
 from raftstate.admin.backup.lease_ends import LeaseEnds
 from raftstate.admin.backup.users import newest_users
 from raftstate.errors import DataLossError, OutOfRangeError
@@ -41,9 +40,9 @@ class Selection:
     users: SavedUsers | None = None
 
     @property
-    def parts(self) -> tuple[PartNote, ...]:
-        """The parts that the restore needs, in their order."""
-        return tuple(part for part in self.chain.parts if part.first <= self.revision)
+    def segments(self) -> tuple[SegmentNote, ...]:
+        """The segments that the restore needs, in their order."""
+        return tuple(segment for segment in self.chain.segments if segment.first <= self.revision)
 
 
 def select(
@@ -102,7 +101,7 @@ def _select_revision(
         raise OutOfRangeError(f"revision {revision:,} is not in {catalog.files.name}, which has {held}")
     for selection in candidates[:-1]:
         with suppress(DataLossError):
-            for _ in read_parts(catalog, selection):
+            for _ in read_segments(catalog, selection):
                 pass
             return selection
     return candidates[-1]
@@ -147,20 +146,20 @@ def _select_time(catalog: Catalog, chains: Sequence[Chain], time_ms: int) -> Sel
 def _moments_near(catalog: Catalog, chain: Chain, time_ms: int) -> Iterator[Moment]:
     """Yield the times of a chain's revisions, as exactly as needed to find the last one before a time.
 
-    That is the last revision of each part, and all known revisions of the parts whose time range may contain
-    the given time. Only those parts are read.
+    That is the last revision of each segment, and all known revisions of the segments whose time range may
+    contain the given time. Only those segments are read.
     """
     before = Moment(chain.base_revision, chain.base_time_ms)
     yield before
-    for part in chain.changes:
-        end = Moment(part.last, part.time_ms)
-        # Skip a part that lies completely before or after the time. If a part seems to end before it begins,
-        # a clock was wrong, and the part is read.
+    for segment in chain.changes:
+        end = Moment(segment.last, segment.time_ms)
+        # Skip a segment that lies completely before or after the time. If a segment seems to end before it
+        # begins, a clock was wrong, and the segment is read.
         if not (before.time_ms <= end.time_ms <= time_ms or time_ms < before.time_ms <= end.time_ms):
-            for _, content in _read_changes(catalog, chain, part.first - 1, part.last):
+            for _, content in _read_changes(catalog, chain, segment.first - 1, segment.last):
                 # After a wrong clock was corrected, the times may include revisions from before the base.
                 yield from (
-                    each for each in content.times if chain.base_revision <= each.revision <= part.last
+                    each for each in content.times if chain.base_revision <= each.revision <= segment.last
                 )
         yield end
         before = end
@@ -171,63 +170,65 @@ def time_text(time_ms: int) -> str:
     return datetime.fromtimestamp(time_ms / 1_000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 
-def read_parts(
+def read_segments(
     catalog: Catalog,
     selection: Selection,
     read: Callable[[int], None] = lambda size: None,
     leases: LeaseEnds | None = None,
-) -> Iterator[Part]:
-    """Yield the parts of a selection, up to its revision. Each part is checked first.
+) -> Iterator[Segment]:
+    """Yield the segments of a selection, up to its revision. Each segment is checked first.
 
     Args:
         catalog: the catalog of the location.
         selection: the chain and the revision.
-        read: called with the size of each part's file in bytes.
-        leases: gets each part.
+        read: called with the size of each segment's file in bytes.
+        leases: gets each segment.
 
-    Raises `DataLossError` if a part is missing or damaged, or doesn't follow the previous part.
+    Raises `DataLossError` if a segment is missing or damaged, or doesn't follow the previous segment.
     """
-    for note, part in _read_checked(catalog, selection):
+    for note, segment in _read_checked(catalog, selection):
         read(note.bytes)
-        records = part.records
+        records = segment.records
         if note.last > selection.revision:
             records = [record for record in records if record.mod_revision <= selection.revision]
         if selection.keys is not None and not selection.chain.keys_revision:
             # A chain without a key file may have keys among its rows. They may be forgotten by now.
             records = [record for record in records if not record.key.startswith(PREFIX)]
-        part = msgspec.structs.replace(part, records=records)
+        segment = msgspec.structs.replace(segment, records=records)
         if leases is not None:
-            leases.add(note, part)
-        yield part
+            leases.add(note, segment)
+        yield segment
 
 
 def read_changes_after(
     catalog: Catalog, chain: Chain, revision: int
 ) -> Iterator[tuple[int, list[BackupRecord]]]:
-    """Yield a chain's changes after a revision, part by part, each with its last revision.
+    """Yield a chain's changes after a revision, segment by segment, each with its last revision.
 
-    Raises as `read_parts`.
+    Raises as `read_segments`.
     """
     start = next((note.first - 1 for note in chain.changes if note.last > revision), chain.last)
-    for note, part in _read_changes(catalog, chain, start, chain.last):
-        yield note.last, [record for record in part.records if record.mod_revision > revision]
+    for note, segment in _read_changes(catalog, chain, start, chain.last):
+        yield note.last, [record for record in segment.records if record.mod_revision > revision]
 
 
-def _read_checked(catalog: Catalog, selection: Selection) -> Iterator[tuple[PartNote, Part]]:
+def _read_checked(catalog: Catalog, selection: Selection) -> Iterator[tuple[SegmentNote, Segment]]:
     chain = selection.chain
     previous = b""
     for note in chain.base:
-        part = catalog.read(chain, note)
-        previous = _check_base(chain, note, part.records, previous)
-        yield note, part
+        segment = catalog.read(chain, note)
+        previous = _check_base(chain, note, segment.records, previous)
+        yield note, segment
     yield from _read_changes(catalog, chain, chain.base_revision, selection.revision)
 
 
-def _read_changes(catalog: Catalog, chain: Chain, done: int, last: int) -> Iterator[tuple[PartNote, Part]]:
-    """Yield the parts with the changes after revision `done`, until one has revision `last`.
+def _read_changes(
+    catalog: Catalog, chain: Chain, done: int, last: int
+) -> Iterator[tuple[SegmentNote, Segment]]:
+    """Yield the segments with the changes after revision `done`, until one has revision `last`.
 
-    A running backup may merge parts meanwhile, because a reader without the right to write can't stop it.
-    Then this goes on with the merged part from the chain's new list, and skips the changes that it has
+    A running backup may merge segments meanwhile, because a reader without the right to write can't stop it.
+    Then this goes on with the merged segment from the chain's new list, and skips the changes that it has
     already yielded.
     """
     notes = deque(note for note in chain.changes if note.last > done)
@@ -235,34 +236,34 @@ def _read_changes(catalog: Catalog, chain: Chain, done: int, last: int) -> Itera
     while done < last:
         note = notes.popleft()
         try:
-            part = catalog.read(chain, note)
-        except MissingPartError:
+            segment = catalog.read(chain, note)
+        except MissingSegmentError:
             current = catalog.current(chain)
             if current is None or current.last < last or note in current.changes:
                 raise
             notes = deque(each for each in current.changes if each.last > done)
             is_merged = True
             continue
-        _check_changes(chain, note, part.records, min(done, note.first - 1) if is_merged else done)
+        _check_changes(chain, note, segment.records, min(done, note.first - 1) if is_merged else done)
         if note.first <= done:
-            records = [each for each in part.records if each.mod_revision > done]
-            part = msgspec.structs.replace(part, records=records)
-        yield note, part
+            records = [each for each in segment.records if each.mod_revision > done]
+            segment = msgspec.structs.replace(segment, records=records)
+        yield note, segment
         done = note.last
         is_merged = False
 
 
-def _check_base(chain: Chain, note: PartNote, records: Sequence[BackupRecord], previous: bytes) -> bytes:
-    """Check that the pairs of a part are sorted by key and follow the previous key. Return the last key."""
+def _check_base(chain: Chain, note: SegmentNote, records: Sequence[BackupRecord], previous: bytes) -> bytes:
+    """Check that a segment's pairs are sorted by key and follow the previous key. Return the last key."""
     for record in records:
         if record.key <= previous or not 0 < record.mod_revision <= chain.base_revision:
-            raise DataLossError(f"{chain.path(note)} does not follow the part before it")
+            raise DataLossError(f"{chain.path(note)} does not follow the segment before it")
         previous = record.key
     return previous
 
 
-def _check_changes(chain: Chain, note: PartNote, records: Sequence[BackupRecord], done: int) -> None:
-    """Check that the changes of a part are in order, and begin after `done`, the last revision before it."""
+def _check_changes(chain: Chain, note: SegmentNote, records: Sequence[BackupRecord], done: int) -> None:
+    """Check that a segment's changes are in order, and begin after `done`, the last revision before it."""
     at = note.first
     if note.first != done + 1:
         raise DataLossError(f"the changes of revisions {done + 1:,} to {note.first - 1:,} are missing")

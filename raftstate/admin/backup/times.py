@@ -33,7 +33,7 @@ async def latest(client: AsyncClient) -> Moment:
 
 
 class Times:
-    """Collects the times of revisions for the next parts with changes.
+    """Collects the times of revisions for the next segments with changes.
 
     Args:
         client: a client of the cluster.

@@ -1,15 +1,14 @@
-"""Takes backups of a cluster into a folder or a bucket, which is called the *location*.
+"""Takes backups of a cluster into a location: a folder or a bucket.
 
-A location holds *chains*. A chain is a full copy of the store, its *base*, plus the changes after it. Its
-data files are called *parts*, and a JSON file, the chain's *list*, names them. `layout` has the format. This
-module decides which chain gets what, and `chain_writer` writes it.
+A backup begins a chain or continues one. It writes segments, and then the chain's list that names them.
+`layout` has the format. This module decides which chain gets what, and `chain_writer` writes it.
 
 The first backup copies the base: all pairs as of one revision, read page by page from a follower. A watch
-delivers the changes after it. After an interruption, the next backup continues after the last part that a
+delivers the changes after it. After an interruption, the next backup continues after the last segment that a
 JSON file lists. It does so only if `proof` shows that the chain is of this store's past.
 
-A bucket may archive or expire any file. So each backup probes all parts of its chain, and copies a new base
-if one can't be read.
+A bucket may archive or expire any file. So each backup probes all segments of its chain, and copies a new
+base if one can't be read.
 
 Copying a new base can take hours. Meanwhile the old chain still gets all changes.
 """
@@ -30,7 +29,7 @@ from msgspec.structs import replace
 from raftstate._util.threads import to_thread
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.chain_writer import ChainWriter, Progress, Target, is_full
-from raftstate.admin.backup.layout import Chain, LocationNote, Moment, is_part
+from raftstate.admin.backup.layout import Chain, LocationNote, Moment, is_segment
 from raftstate.admin.backup.locations import BucketFullError, Files, NoRoomError, run_to_end
 from raftstate.admin.backup.pending import PendingChanges
 from raftstate.admin.backup.proof import LOCKS_PREFIX, count_keys, read_birth
@@ -60,7 +59,7 @@ STORE_S = 300.0
 history.
 """
 PROBE_S = 3_600.0
-"""Between two backups, the parts are probed this often."""
+"""Between two backups, the segments are probed this often."""
 RENEWALS_S = 5.0
 """While no key changes, leases are checked for renewals at most this often."""
 LOCK_TTL_S = 10.0
@@ -94,14 +93,14 @@ class Backup:
     _warn: Callable[[str], None]
     """Called with warnings for the user."""
     _progress: Callable[[Progress], None]
-    """Called after each part of a full copy."""
+    """Called after each segment of a full copy."""
     _users: UserSaver
 
     def __post_init__(self) -> None:
         self._chains = ChainWriter(
             self._client, self._catalog, self._lock, self._location, self._warn, self._progress, self._users
         )
-        self._marks = self._chains.marks
+        self._markers = self._chains.markers
         self._keys = self._chains.keys
         self._has_taken_over = False
         self._has_checked_revisions = False
@@ -146,7 +145,7 @@ class Backup:
         if not self._location.birth:  # an upgrade may have given the cluster one
             self._location = replace(self._location, birth=await read_birth(self._client))
             self._chains.location = self._location
-        mark = await self._marks.put()
+        mark = await self._markers.put()
         # Ask now: storing the changes may take minutes, in which others write.
         time_ms = (await latest(self._client)).time_ms
         target = Target(mark, time_ms, await count_keys(self._client, mark.revision))
@@ -190,7 +189,7 @@ class Backup:
         Returns the extended chain.
 
         Raises as `take`. `OutOfRangeError` means here that changes were compacted before they were stored.
-        `DataLossError` may mean that a part can't be read any more. Then the next `take` copies everything
+        `DataLossError` may mean that a segment can't be read any more. Then the next `take` copies everything
         again.
         """
         loop = asyncio.get_running_loop()
@@ -213,10 +212,10 @@ class Backup:
                     is_due = await self._chains.has_renewals(chain)
                     renewals_at = loop.time() + RENEWALS_S
                 if is_due:
-                    chain = await self._chains.store_pending(chain, await self._marks.put(), pending)
+                    chain = await self._chains.store_pending(chain, await self._markers.put(), pending)
                     overdue_at = loop.time() + STORE_S
                 else:
-                    await self._marks.confirm()  # the watch of a store that went back is silent
+                    await self._markers.confirm()  # the watch of a store that went back is silent
                     chain = await self._chains.update_users(chain)
                 if is_last:
                     return chain
@@ -244,18 +243,18 @@ class Backup:
         await to_thread(self._catalog.confirm, self._location)
         chain = await self._take_over(target.mark.revision)
         await self._keys.store()
-        # Both may refuse this cluster. Then a location without a birth must not get this cluster's.
+        # Both may refuse this cluster. Then a location without a founding id must not get this cluster's.
         await run_to_end(self._catalog.renew, self._location, self._warn)
         if chain is None:
             return None
-        if self._keys.are_in_parts_of(chain):
+        if self._keys.are_in_segments_of(chain):
             self._warn(
                 "these backups have encryption keys outside the key file, where `forget` can't reach them;"
                 " everything is copied again. Remove the old backups with --keep 1"
             )
             return None
         try:
-            why = await self._marks.why_unproven(chain)
+            why = await self._markers.why_unproven(chain)
             if not why:
                 chain = await self._chains.store_up_to(chain, target.mark)
                 keys = chain.base_keys + chain.added_keys
@@ -270,7 +269,7 @@ class Backup:
                 " everything is copied again. Back up more often, with --every or --follow, or"
                 f" {_KEEP_LONGER}"
             )
-        except DataLossError as error:  # in the history, or in a part
+        except DataLossError as error:  # in the history, or in a segment
             self._warn(f"{error.message}; everything is copied again")
         return None
 
@@ -282,7 +281,7 @@ class Backup:
         Files that no list names are removed.
 
         Args:
-            revision: the revision of this backup's mark.
+            revision: the revision of this backup's marker.
 
         Returns the newest chain, or None if there is none or one of its files is missing or truncated.
 
@@ -310,9 +309,9 @@ class Backup:
             begun = replace(begun, writer=writer)
             await self._chains.save_begun(begun)
         self._has_taken_over = True
-        await run_to_end(self._catalog.remove_old_marks)
+        await run_to_end(self._catalog.remove_old_pins)
         await self._chains.remove(await to_thread(self._catalog.unreferenced, begun))
-        lost = await to_thread(self._catalog.incomplete_parts, chain) if chain is not None else []
+        lost = await to_thread(self._catalog.incomplete_segments, chain) if chain is not None else []
         if lost:
             self._warn(
                 f"{self._catalog.files.name}/{lost[0]} is missing or truncated; everything is copied again"
@@ -330,7 +329,7 @@ class Backup:
         return chain
 
     async def _probe(self, chain: Chain) -> None:
-        """Raise `DataLossError` if a part of a chain can't be read now."""
+        """Raise `DataLossError` if a segment of a chain can't be read now."""
         why = await to_thread(self._catalog.why_unreadable, chain)
         if why:
             raise DataLossError(why)
@@ -344,7 +343,7 @@ class Backup:
         paths = await to_thread(self._catalog.unreferenced, begun)
         await self._chains.remove(paths)
         left = await to_thread(self._catalog.files.list)  # while there are readers, all files stay
-        if set(filter(is_part, paths)).difference(left):
+        if set(filter(is_segment, paths)).difference(left):
             self._freed_at = time.monotonic()
         return bool(paths)
 
@@ -384,7 +383,7 @@ class Backup:
                 extending.cancel()
         except BaseExceptionGroup as failed:
             raise failed.exceptions[0] from None
-        return await copying.store_up_to(new, await self._marks.put())
+        return await copying.store_up_to(new, await self._markers.put())
 
     async def _extend_until_cancelled(self, chain: Chain, store_s: float) -> None:
         """Add changes to a chain until this task is cancelled."""
@@ -399,7 +398,7 @@ class Backup:
         loop = asyncio.get_running_loop()
         while True:
             began = loop.time()
-            chain = await copying.store_up_to(chain, await self._marks.put())
+            chain = await copying.store_up_to(chain, await self._markers.put())
             if loop.time() - began < _CAUGHT_UP_S:
                 return chain
 
@@ -419,7 +418,7 @@ async def begin_backup(
         client: a client of the cluster, for this backup alone: its timeout and its node for reads change.
         files: the files of the location.
         warn: called with warnings for the user.
-        progress: called after each part of a full copy.
+        progress: called after each segment of a full copy.
         with_users: whether to save users and roles; see `UserSaver`.
 
     Raises:
@@ -456,5 +455,7 @@ async def begin_backup(
 
 def _needs_new_base(chain: Chain) -> bool:
     """Return whether the changes have grown so large that a new base would make a restore faster."""
-    base, changes = (sum(part.content_bytes for part in parts) for parts in (chain.base, chain.changes))
+    base, changes = (
+        sum(segment.content_bytes for segment in segments) for segments in (chain.base, chain.changes)
+    )
     return changes > max(base, CHAIN_BYTES_MIN)

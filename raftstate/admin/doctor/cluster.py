@@ -36,15 +36,15 @@ from raftstate.protocol.backup_note import (
 from raftstate.protocol.limits import FILES_FIELD
 
 CHECKPOINT_AGE_MS_MAX = 60_000
-MAP_PART_MAX = 0.8
+MAP_SHARE_MAX = 0.8
 SERVICE = "service"
 """The name of the check that says whether the cluster serves."""
 
 MORE_FILES = "raise the hard limit of open files (ulimit -Hn, LimitNOFILE=), and restart the nodes one by one"
 MORE_MEMORY = "raise the setting client_memory_bytes"
 _WAIT_TO_STOP = "before you stop a node, wait until it may stop (raftstate may-stop)"
-FILES_PART_MAX = 0.8
-MEMORY_PART_MAX = 0.4
+FILES_SHARE_MAX = 0.8
+MEMORY_SHARE_MAX = 0.4
 """New streams are refused when idle ones hold half of the memory."""
 
 
@@ -393,7 +393,7 @@ def _judge_disks(nodes_up: Sequence[NodeStatus]) -> Iterator[Finding]:
             ("log", node.log_bytes, node.log_map_bytes),
             ("state", node.state_bytes - node.state_free_bytes, node.quota_bytes or node.state_map_bytes),
         )
-        if limit and size > MAP_PART_MAX * limit
+        if limit and size > MAP_SHARE_MAX * limit
     ]
     if full:
         yield warning(
@@ -402,7 +402,7 @@ def _judge_disks(nodes_up: Sequence[NodeStatus]) -> Iterator[Finding]:
             "delete and compact, or raise log_map_bytes, or quota_bytes and state_map_bytes",
         )
     else:
-        yield ok("file sizes", f"below {MAP_PART_MAX:.0%} of what they can be")
+        yield ok("file sizes", f"below {MAP_SHARE_MAX:.0%} of what they can be")
     old = [node for node in nodes_up if node.checkpoint_age_ms > CHECKPOINT_AGE_MS_MAX]
     if old:
         details = ", ".join(f"{node.name} {node.checkpoint_age_ms / 1_000:.0f} s" for node in old)
@@ -418,7 +418,7 @@ def _judge_disks(nodes_up: Sequence[NodeStatus]) -> Iterator[Finding]:
 
 def judge_clients(nodes: Sequence[NodeStatus]) -> Finding:
     """Evaluate the nodes that are nearest to their limits. All must report them."""
-    crowded = [node for node in nodes if node.clients > FILES_PART_MAX * node.clients_max]
+    crowded = [node for node in nodes if node.clients > FILES_SHARE_MAX * node.clients_max]
     shown = crowded or [max(nodes, key=lambda node: node.clients / node.clients_max)]
     counts = ", ".join(f"{node.name} has {node.clients:,} of {node.clients_max:,}" for node in shown)
     by_memory = max(nodes, key=lambda node: node.client_memory_used_bytes / node.client_memory_bytes)
@@ -433,7 +433,7 @@ def judge_clients(nodes: Sequence[NodeStatus]) -> Finding:
         found += f"; calls or batches refused for lack of memory since the start: {', '.join(refusals)}"
     if crowded:
         return warning("clients", found, MORE_FILES)
-    if by_memory.client_memory_used_bytes > MEMORY_PART_MAX * by_memory.client_memory_bytes:
+    if by_memory.client_memory_used_bytes > MEMORY_SHARE_MAX * by_memory.client_memory_bytes:
         return warning("clients", found, MORE_MEMORY)
     if refusals:
         return note("clients", found, f"if that goes on, make fewer large calls at once, or {MORE_MEMORY}")

@@ -10,7 +10,7 @@ from raftstate.client import NodeStatus
 CHECK = "contention"
 FAILURES_MIN = 100
 """Fewer failures in a minute cost nothing, whatever their share."""
-WASTE_PART = 0.9
+WASTE_SHARE = 0.9
 """Of n busy processes that share a counter, up to n - 1 lose each round. So a lower share is only a note."""
 _KEY_BYTES_SHOWN = 200
 
@@ -31,7 +31,7 @@ def judge(nodes: Sequence[NodeStatus]) -> Finding:
         found += f", {node.contended_key_failures:,} of them on the key {_shown(node.contended_key)}"
     else:
         found += "; to see the key, ask as a user who may read it"
-    if failed < WASTE_PART * node.recent_txns:
+    if failed < WASTE_SHARE * node.recent_txns:
         return note(
             CHECK, found, f"that is normal if several busy processes share a counter. Otherwise {_REMEDY}"
         )

@@ -20,7 +20,7 @@ SNAPSHOT_TRANSACTIONS_MAX = 500_000
 """For holders whose age in seconds this role may not see. A write takes three transactions."""
 DEAD_ROWS_MIN = 1_000_000
 """A busy store makes this many between two runs of autovacuum."""
-CONNECTIONS_PART_MAX = 0.8
+CONNECTIONS_SHARE_MAX = 0.8
 _MAY_CREATE = (
     "select 1 where has_database_privilege(current_database(), 'create')"
     " or exists (select from pg_namespace where nspname = '{}')"
@@ -112,7 +112,7 @@ def judge(health: Health) -> Iterator[Finding]:
     yield _vacuum(health)
     yield _snapshots(health.oldest_snapshot)
     found = f"{health.connections} of {health.connections_max} are in use"
-    if health.connections > CONNECTIONS_PART_MAX * health.connections_max:
+    if health.connections > CONNECTIONS_SHARE_MAX * health.connections_max:
         yield warning("connections", found, "each client takes up to three; use PgBouncer, or allow more")
     else:
         yield ok("connections", found)

@@ -1,6 +1,6 @@
 """Finds the damaged objects of a store, and hides them from an export.
 
-An *object* is damaged if one of its rows can't be read, or is missing. The rows of lists don't count, because
+An object is damaged if one of its rows can't be read, or is missing. The rows of lists don't count, because
 they can be rebuilt.
 """
 

@@ -1,6 +1,6 @@
 """Exports and imports workflows. `lines` has the format.
 
-A workflow's line is followed by its *parts*: checkpoints, steps, failed attempts, events and runs. They keep
+A workflow's line is followed by its parts: checkpoints, steps, failed attempts, events and runs. They keep
 the order in which they were stored, because a fork takes the steps and events from before its checkpoint.
 """
 
@@ -88,7 +88,7 @@ class StepLine(Part, frozen=True, kw_only=True, tag="step"):
     result: Data = NULL
     error: str | None = None
     seconds: Duration | None = None
-    mark: steps.Mark | None = None
+    mark: steps.PaymentMark | None = None
 
 
 class ErrorLine(Part, frozen=True, kw_only=True, tag="followed error"):
@@ -108,7 +108,7 @@ class AttemptLine(Part, frozen=True, kw_only=True, tag="attempt"):
     ended_at: Moment
     error: str
     traceback: str = ""
-    mark: steps.Mark | None = None
+    mark: steps.PaymentMark | None = None
 
 
 class EventLine(Part, frozen=True, kw_only=True, tag="event"):

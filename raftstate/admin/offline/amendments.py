@@ -16,7 +16,7 @@ from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.endings import JOBS, SESSIONS, STOPPED_BY, Endings, with_parents
 from raftstate.admin.backup.into.restore_sealed import NEEDS_KEYS
 from raftstate.admin.backup.layout import BackupRecord
-from raftstate.admin.backup.reader import Selection, read_parts
+from raftstate.admin.backup.reader import Selection, read_segments
 from raftstate.admin.backup.saved_rows import SavedRows, SavedStore
 from raftstate.admin.plural import counted
 from raftstate.client import AsyncClient
@@ -51,8 +51,8 @@ def amendments_of(catalog: Catalog, selection: Selection) -> Amendments:
         url = f"sqlite:///{folder}/scratch.db"
         objects = Objects(connect_async(url, keys=False))  # it is never opened
         with closing(SavedRows(objects, b"")) as saved:
-            for part in read_parts(catalog, selection):
-                for record in part.records:
+            for segment in read_segments(catalog, selection):
+                for record in segment.records:
                     if record.key.startswith((JOBS, SESSIONS, wrapped_keys.PREFIX)):
                         saved.apply(record)
             for record in () if selection.keys is None else selection.keys.records:

@@ -67,7 +67,7 @@ MachineIdentityOption = Annotated[
 def backup(
     options: ClusterOptions,
     to: Annotated[str, Argument(metavar="TO|list|verify")],
-    location: Annotated[str | None, Argument(metavar="FROM")] = None,
+    place: Annotated[str | None, Argument(metavar="FROM")] = None,
     every: Annotated[str | None, Option(metavar="TIME", show_default="once")] = None,
     follow: bool = False,
     keep: Annotated[int | None, Option(min=1, show_default="all")] = None,
@@ -126,7 +126,7 @@ def backup(
     Args:
         to: Where to store the backup: a folder, s3://BUCKET/PATH, gs://... or az://... Or `list` or `verify`,
             followed by FROM.
-        location: For `list` and `verify`: where the backup is.
+        place: For `list` and `verify`: where the backup is.
         every: Keep running, with a backup every 30m, 1h, 1d, ...
         follow: Keep running, and store each change within seconds of its commit.
         keep: Keep at least this many of the newest backups, and remove what they don't need.
@@ -136,7 +136,7 @@ def backup(
         with_users: Whether to save the users, their roles and the hashes of their tokens. Without them, a
             restored cluster is open, as a copy for tests may be. A location that has users keeps them.
     """
-    if location is None:
+    if place is None:
         if to in ("list", "verify"):
             raise InvalidArgumentError(
                 f"`backup {to}` needs the location of the backup; to back up into a folder named {to!r}, give"
@@ -167,13 +167,13 @@ def backup(
         return
     if to not in ("list", "verify"):
         raise InvalidArgumentError(
-            f"give one location, or `list` or `verify` and a location, not {to!r} and {location!r}"
+            f"give one location, or `list` or `verify` and a location, not {to!r} and {place!r}"
         )
     if every or follow or keep or full or full_every or not with_users:
         raise InvalidArgumentError(
             f"`backup {to}` does not take --every, --follow, --keep, --full, --full-every or --open"
         )
-    catalog = Catalog(open_location(location, machine_identity=machine_identity))
+    catalog = Catalog(open_location(place, machine_identity=machine_identity))
     if to == "list":
         _list(catalog, json=options.json)
     else:
@@ -270,7 +270,7 @@ def _run_backups(
                 except OutOfRangeError:
                     tell("some changes were compacted before they could be stored")
                 except (DataLossError, NoRoomError) as error:
-                    # `take` copies everything again if a part can't be read, and makes room.
+                    # `take` copies everything again if a segment can't be read, and makes room.
                     tell(error.message)
                 chain = await take()
 
@@ -296,7 +296,7 @@ def _report(files: Files, chain: Chain, removed: int, *, json: bool) -> None:
     if json:
         print_json({"place": files.name, **_fields(chain), "removed": removed})
         return
-    stored = sum(part.bytes for part in chain.parts)
+    stored = sum(segment.bytes for segment in chain.segments)
     click.echo(
         f"stored revision {point.revision:,} in {files.name}, with all changes since"
         f" {chain.base_revision:,}: {size_text(stored)}"
@@ -311,9 +311,9 @@ def _fields(chain: Chain) -> dict[str, object]:
     return {
         "first_revision": chain.base_revision,
         "last_revision": chain.last,
-        "keys": sum(part.records for part in chain.base),
-        "changes": sum(part.records for part in chain.changes),
-        "bytes": sum(part.bytes for part in chain.parts),
+        "keys": sum(segment.records for segment in chain.base),
+        "changes": sum(segment.records for segment in chain.changes),
+        "bytes": sum(segment.bytes for segment in chain.segments),
         "backups": [{"revision": point.revision, "time_ms": point.time_ms} for point in chain.points],
     }
 
@@ -345,7 +345,7 @@ def _list(catalog: Catalog, *, json: bool) -> None:
     table = new_table("backup", *numbers, right=numbers)
     for chain in chains:
         for point in chain.points:
-            size = sum(part.bytes for part in chain.parts if part.first <= point.revision)
+            size = sum(segment.bytes for segment in chain.segments if segment.first <= point.revision)
             table.add_row(
                 time_text(point.time_ms), f"{point.revision:,}", f"{chain.base_revision:,}", size_text(size)
             )

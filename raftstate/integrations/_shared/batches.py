@@ -1,4 +1,4 @@
-"""Splits many items into parts that fit one transaction."""
+"""Splits many items into batches that fit one transaction."""
 
 from __future__ import annotations
 
@@ -10,25 +10,25 @@ from raftstate.models.base.change import batches
 
 T = TypeVar("T")
 
-PART_ITEMS = 50
-"""The most items in a part. By default, an etcd takes 128 operations in a transaction."""
-PART_BYTES = 1_000_000
-"""The most bytes in a part. By default, an etcd takes 1.5 MiB in a transaction."""
+TXN_ITEMS = 50
+"""The most items in a batch. By default, an etcd takes 128 operations in a transaction."""
+TXN_BYTES = 1_000_000
+"""The most bytes in a batch. By default, an etcd takes 1.5 MiB in a transaction."""
 
 
 ITEM_BYTES_MAX = 8_000_000
 """Limit of an item. A transaction of the store has at most 8 MiB, and may write more than the item."""
 
 
-def parts(items: Sequence[T], size: Callable[[T], int]) -> Iterator[list[T]]:
-    """Return the items in parts. An item larger than a part gets one of its own.
+def in_batches(items: Sequence[T], size: Callable[[T], int]) -> Iterator[list[T]]:
+    """Return the items in batches. An item larger than a batch gets one of its own.
 
     Args:
         items: any number.
         size: returns the bytes of an item.
 
     Raises:
-        InvalidArgumentError: an item is too large. This is raised before the first part is returned.
+        InvalidArgumentError: an item is too large. This is raised before the first batch is returned.
     """
     largest = max(map(size, items), default=0)
     if largest > ITEM_BYTES_MAX:
@@ -37,4 +37,4 @@ def parts(items: Sequence[T], size: Callable[[T], int]) -> Iterator[list[T]]:
             " stored. Keep large data elsewhere, and its address here",
             field="items",
         )
-    return batches(items, PART_ITEMS, PART_BYTES, size)
+    return batches(items, TXN_ITEMS, TXN_BYTES, size)

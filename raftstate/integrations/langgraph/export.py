@@ -28,8 +28,7 @@ from raftstate.errors import InvalidArgumentError
 from raftstate.integrations.langgraph import rows
 from raftstate.integrations.langgraph.reading import Reader
 from raftstate.integrations.langgraph.rows import Content, Namespace, Pointer, TaskWrites, Write
-from raftstate.integrations.langgraph.transcript_rows import Part as TranscriptPart
-from raftstate.integrations.langgraph.transcript_rows import read_part
+from raftstate.integrations.langgraph.transcript_rows import Segment, read_segment
 from raftstate.integrations.langgraph.values import PLAIN, Tree, chunk_reference, grow, shrink
 from raftstate.models.base import chain
 from raftstate.models.base.change import Change, batches_with_last
@@ -212,7 +211,7 @@ async def _export_parts(store: Store, name: str) -> AsyncIterator[Part]:
     async for row in scan(store, *rows.span(name, rows.TRANSCRIPT)):
         namespace = _namespace_in(row.key)
         last = unpack(row.key)[-1]
-        part, _ = read_part(row)
+        part, _ = read_segment(row)
         entries = tuple((id, to_data(namespace, tree)) for id, tree in part.entries)
         common: dict[str, Any] = {"of": name, "namespace": namespace, "last": last}
         yield TranscriptLine(name=rows.transcript_name(row), fork=part.fork, entries=entries, **common)
@@ -331,7 +330,7 @@ class _Encoder:
                 entries = tuple(
                     (id, self._item(namespace, codec.decode(value.raw))) for id, value in part.entries
                 )
-                row = rows.write_row(TranscriptPart(part.fork, entries), "this transcript")
+                row = rows.write_row(Segment(part.fork, entries), "this transcript")
                 return namespace.transcript_key(part.name, part.last), row
             case CheckpointLine():
                 namespace.checkpoint_key(part.parent or part.id)

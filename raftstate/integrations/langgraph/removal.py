@@ -12,7 +12,7 @@ from typing import Any, cast
 
 import raftstate
 from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgumentError
-from raftstate.integrations._shared.batches import PART_BYTES, PART_ITEMS
+from raftstate.integrations._shared.batches import TXN_BYTES, TXN_ITEMS
 from raftstate.integrations.langgraph.deltas import needed_ids
 from raftstate.integrations.langgraph.reading import Reader
 from raftstate.integrations.langgraph.rows import (
@@ -225,7 +225,7 @@ async def copy_thread(threads: Threads, source: str, target: str) -> None:
         if kind == HEAD:
             heads.append(Change((), (put,)))
             continue
-        if puts and (len(puts) == PART_ITEMS or size_bytes + put.size_bytes > PART_BYTES):
+        if puts and (len(puts) == TXN_ITEMS or size_bytes + put.size_bytes > TXN_BYTES):
             await store.txn().then(*puts).commit()
             puts = []
             size_bytes = 0

@@ -28,7 +28,7 @@ import raftstate
 from raftstate._util.threads import to_thread
 from raftstate.client import Client
 from raftstate.errors import ClockOffsetError, InvalidArgumentError
-from raftstate.integrations._shared.batches import parts
+from raftstate.integrations._shared.batches import in_batches
 from raftstate.integrations._shared.clients import WithClient
 from raftstate.integrations._shared.expiry import Sweeper, sweep, sweep_few
 from raftstate.integrations._shared.retry import RetryingStore
@@ -237,7 +237,7 @@ class RaftStore(WithClient, BaseStore):
     def _parts(self, writes: list[_Write]) -> Iterator[list[_Write]]:
         """Split writes into transactions. An etcd counts each item's encryption key as an operation."""
         has_key = self._store.encryption is not None
-        for part in parts(writes, lambda write: sum(each.size_bytes for each in write)):
+        for part in in_batches(writes, lambda write: sum(each.size_bytes for each in write)):
             yield from batches(part, len(part), operations_max(self._store), lambda each: len(each) + has_key)
 
     async def _get(self, store: Store, operation: Any) -> Any:

@@ -17,7 +17,7 @@ import msgspec
 
 from raftstate.integrations.langgraph.rows import Namespace, TaskWrites, Write, write_row
 from raftstate.integrations.langgraph.turns import Worker
-from raftstate.integrations.langgraph.values import PART_BYTES, Splitter, shrink
+from raftstate.integrations.langgraph.values import TXN_BYTES, Splitter, shrink
 from raftstate.protocol.operations import Put
 
 NO_TASK = "00000000-0000-0000-0000-000000000000"
@@ -73,7 +73,7 @@ class Written(NamedTuple):
             for each in self.new.writes
             if each.number < 0 or not (has_result or each.number in merged)
         }
-        splitter = Splitter(known, bytes_max=PART_BYTES, secret=secret)
+        splitter = Splitter(known, bytes_max=TXN_BYTES, secret=secret)
         cut = tuple(Write(each.number, each.channel, splitter.cut(each.value)) for each in merged.values())
         chunks = [Put(self.namespace.chunk_key(name), shrink(each)) for name, each in splitter.made.items()]
         row = TaskWrites((stored or self.new).path, cut)

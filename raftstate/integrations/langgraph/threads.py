@@ -6,7 +6,7 @@ no other worker has stored one since. If two workers run one thread, the second 
 LangGraph computes a delta channel from the writes of tasks after the earlier checkpoints, no matter which
 worker ran them. So in threads with such channels, these writes take part in that check; see `Turn`.
 
-A "worker" is one run of a graph. `rows` has the format.
+Each run of a graph counts as one worker. `rows` has the format.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import msgspec
 import raftstate
 from raftstate.client import AsyncClient
 from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError
-from raftstate.integrations._shared.batches import parts
+from raftstate.integrations._shared.batches import in_batches
 from raftstate.integrations._shared.retry import RetryingStore
 from raftstate.integrations.langgraph.listing import Listings
 from raftstate.integrations.langgraph.queued import Queued
@@ -46,7 +46,7 @@ from raftstate.integrations.langgraph.task_writes import Waiter, WaitingWrites, 
 from raftstate.integrations.langgraph.transcripts import Addition, check_again, check_free, plan_additions
 from raftstate.integrations.langgraph.turns import Turn, Worker
 from raftstate.integrations.langgraph.unfinished import unfinished_of
-from raftstate.integrations.langgraph.values import PART_BYTES, Chunks, Splitter, names_in, shrink, size_of
+from raftstate.integrations.langgraph.values import TXN_BYTES, Chunks, Splitter, names_in, shrink, size_of
 from raftstate.models.base import telemetry
 from raftstate.models.base.chain import Loaded
 from raftstate.models.base.change import Change, unmoved
@@ -404,11 +404,11 @@ class Threads(Reader):
         for name, chunk in change.chunks.items():
             put = raftstate.Put(namespace.chunk_key(name), await in_thread(len(chunk), shrink, chunk))
             size_bytes += put.size_bytes
-            if size_bytes <= PART_BYTES:
+            if size_bytes <= TXN_BYTES:
                 chunk_puts.append(put)
             else:
                 before.append(put)
-        for part in parts(before, lambda put: put.size_bytes):
+        for part in in_batches(before, lambda put: put.size_bytes):
             await store.txn().when(*expectations).then(*part).commit()
         return [raftstate.where(put.key).exists() for put in before], chunk_puts
 
@@ -497,7 +497,7 @@ def _add_writes(
         return None
     puts = written.puts(None, secret, change.chunks)
     rows = [*change.puts, *chunk_puts, *puts]
-    if len(rows) > _SHARED_PUTS_MAX or sum(put.size_bytes for put in rows) > PART_BYTES:
+    if len(rows) > _SHARED_PUTS_MAX or sum(put.size_bytes for put in rows) > TXN_BYTES:
         return None
     keys = (written.key, written.namespace.ended_key(written.id))
     return Change(tuple(raftstate.where(key).missing() for key in keys), tuple(puts))

@@ -18,7 +18,7 @@ Entries = tuple[tuple[str, Tree], ...]
 """Ids and values of messages."""
 
 
-class Part(msgspec.Struct, array_like=True, frozen=True, tag=1):
+class Segment(msgspec.Struct, array_like=True, frozen=True, tag=1):
     """The value of a row: the entries that one checkpoint added. `fork`: set only in the first row."""
 
     fork: Pointer | None
@@ -37,8 +37,8 @@ async def read(store: Store, namespace: Namespace, pointer: Pointer) -> tuple[En
         name, head = next_pointer
         next_pointer = None
         async for row in scan(store, *namespace.transcript_span(name)):
-            part, entries = read_part(row)
-            next_pointer = next_pointer or part.fork
+            segment, entries = read_segment(row)
+            next_pointer = next_pointer or segment.fork
             found |= {position: entry for position, entry in entries.items() if position <= head}
             if any(position > head for position in entries):
                 has_later = has_later or name == pointer[0]
@@ -52,11 +52,11 @@ async def read(store: Store, namespace: Namespace, pointer: Pointer) -> tuple[En
     return tuple(found[position] for position in sorted(found)), has_later
 
 
-def read_part(row: Row) -> tuple[Part, dict[int, tuple[str, Tree]]]:
+def read_segment(row: Row) -> tuple[Segment, dict[int, tuple[str, Tree]]]:
     """Return the content of a row, and its entries by their positions. Raises DataLossError."""
     last = cast(int, unpack(row.key)[-1])
-    part = decode_row(grow(row.value), Part, f"the row of messages up to number {last}")
-    return part, dict(enumerate(part.entries, last - len(part.entries) + 1))
+    segment = decode_row(grow(row.value), Segment, f"the row of messages up to number {last}")
+    return segment, dict(enumerate(segment.entries, last - len(segment.entries) + 1))
 
 
 def bad_transcript(name: str, why: str) -> InvalidArgumentError:

@@ -26,7 +26,7 @@ from raftstate.integrations.langgraph.rows import (
     transcript_name,
     write_row,
 )
-from raftstate.integrations.langgraph.transcript_rows import Entries, Part, bad_transcript, read_part
+from raftstate.integrations.langgraph.transcript_rows import Entries, Segment, bad_transcript, read_segment
 from raftstate.integrations.langgraph.values import Splitter, names_in, pack_leaf, unpack_tree
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store
@@ -130,7 +130,7 @@ async def plan_additions(
         name, head = each.pointer
         parent_head = heads.get(name)
         needs_first = parent_head is None or each.fork is not None
-        first = await _read_first_part(store, namespace, name) if needs_first else None
+        first = await _read_first_segment(store, namespace, name) if needs_first else None
         start, end = namespace.transcript_span(name)
         is_new = parent_head is None and first is None
         if first is not None and each.fork not in (None, first.fork):
@@ -155,9 +155,9 @@ async def plan_additions(
         plan.compares.append(raftstate.where(start, range_end=end).missing())
         values = splitter.cut([value for _, value in each.entries])
         ids = (message_id for message_id, _ in each.entries)
-        part = Part(each.fork if is_new else None, tuple(zip(ids, values, strict=True)))
+        segment = Segment(each.fork if is_new else None, tuple(zip(ids, values, strict=True)))
         key = namespace.transcript_key(name, head)
-        plan.puts.append(raftstate.Put(key, write_row(part, "what a checkpoint adds to a transcript")))
+        plan.puts.append(raftstate.Put(key, write_row(segment, "what a checkpoint adds to a transcript")))
     return plan
 
 
@@ -183,7 +183,7 @@ async def check_again(
             raise bad_transcript(name, f"the checkpoint is stored already, with {stored.get(each.channel)}")
         ids: dict[int, str] = {}
         async for row in scan(store, *namespace.transcript_span(name)):
-            ids |= {position: message_id for position, (message_id, _) in read_part(row)[1].items()}
+            ids |= {position: message_id for position, (message_id, _) in read_segment(row)[1].items()}
         for position, (message_id, _) in enumerate(each.entries, each.base + 1):
             if ids.get(position) != message_id:
                 raise base.TranscriptConflictError(
@@ -204,15 +204,15 @@ async def find_unused(
         name, head = to_visit.pop()
         if needed.get(name, -1) < head and name in rows:
             needed[name] = head
-            fork = read_part(rows[name][0])[0].fork
+            fork = read_segment(rows[name][0])[0].fork
             if fork is not None:
                 to_visit.append((fork[0], min(head, fork[1])))
     unused: list[Row] = []
     used: set[bytes] = set()
-    for name, parts in rows.items():
-        for row in parts:
-            _, entries = read_part(row)
-            is_first = row is parts[0]  # it says where the others are
+    for name, segments in rows.items():
+        for row in segments:
+            _, entries = read_segment(row)
+            is_first = row is segments[0]  # it says where the others are
             if name not in needed or (not is_first and min(entries) > needed[name]):
                 unused.append(row)
             else:
@@ -234,9 +234,9 @@ def pointers_of(stored: Mapping[str, Pointer]) -> dict[str, Any]:
     return {channel: types._TranscriptRef(*pointer) for channel, pointer in stored.items()}
 
 
-async def _read_first_part(store: Store, namespace: Namespace, name: str) -> Part | None:
+async def _read_first_segment(store: Store, namespace: Namespace, name: str) -> Segment | None:
     rows = await store.range(*namespace.transcript_span(name), limit=1, skip_count=True)
-    return read_part(rows.kvs[0])[0] if rows.kvs else None
+    return read_segment(rows.kvs[0])[0] if rows.kvs else None
 
 
 async def _compare_exists(store: Store, namespace: Namespace, pointer: Pointer) -> raftstate.Compare:

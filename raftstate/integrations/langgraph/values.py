@@ -28,7 +28,7 @@ _CHUNK_BYTES_MAX = 7_900_000
 """The upper limit. Each chunk must fit a transaction, even if it can't be compressed."""
 _CHUNKS_MAX = 100
 """Chunks that are made in one step: an etcd takes 126 operations at once. The rest stays in the tree."""
-PART_BYTES = 1 << 20
+TXN_BYTES = 1 << 20
 """Bytes of chunks that are stored in one transaction: an etcd takes 1.5 MiB."""
 _NAME = 1
 """The type of MessagePack's extension that names a chunk."""

@@ -16,7 +16,7 @@ from pydantic_core import to_jsonable_python
 from typing_extensions import TypeVar
 
 from raftstate.integrations._shared.agents.calls import StoppedTurn
-from raftstate.integrations._shared.agents.chat import Part, Turn
+from raftstate.integrations._shared.agents.chat import HistoryItem, Turn
 from raftstate.integrations._shared.agents.model_errors import causes_of
 from raftstate.integrations._shared.agents.run import MODEL_RETRIES, TIMED_OUT, AgentRun, History, ask_all
 from raftstate.integrations.openai_agents.steps import Steps
@@ -183,8 +183,8 @@ def _turn(items: list[Any]) -> Turn:
     return Turn(json.dumps(to_jsonable_python(items)))
 
 
-def _items(message: Part) -> Any:
-    """Return a part of the chat's history as the SDK's input items."""
+def _items(message: HistoryItem) -> Any:
+    """Return an item of the chat's history as the SDK's input items."""
     if isinstance(message, str):
         return json.loads(message)
     if not isinstance(message, StoppedTurn):

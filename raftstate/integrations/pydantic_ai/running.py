@@ -28,7 +28,7 @@ from pydantic_ai.output import OutputSpec
 from pydantic_core import to_jsonable_python
 
 from raftstate.integrations._shared.agents.calls import StoppedTurn
-from raftstate.integrations._shared.agents.chat import Part, Turn
+from raftstate.integrations._shared.agents.chat import HistoryItem, Turn
 from raftstate.integrations._shared.agents.run import MODEL_RETRIES, TIMED_OUT, AgentRun, History
 from raftstate.integrations.pydantic_ai.compactions import compactions_for
 from raftstate.integrations.pydantic_ai.steps import Steps, call_of
@@ -157,7 +157,7 @@ async def run_agent(
 
 
 async def _message_history(
-    earlier: list[Part], agent: AbstractAgent[Any, Any], prompt: Prompt, options: dict[str, Any]
+    earlier: list[HistoryItem], agent: AbstractAgent[Any, Any], prompt: Prompt, options: dict[str, Any]
 ) -> Any:
     """Return the chat's history as the framework's messages. `options`: those of `agent.run`."""
     messages = [message for each in earlier for message in _messages(each)]
@@ -203,7 +203,7 @@ def _text_of(prompt: Prompt) -> str:
     return "\n".join(each for each in texts if isinstance(each, str))
 
 
-def _messages(item: Part) -> Any:
+def _messages(item: HistoryItem) -> Any:
     if isinstance(item, str):
         return ModelMessagesTypeAdapter.validate_json(item)
     if isinstance(item, StoppedTurn):

@@ -2,7 +2,8 @@
 faithfully.
 
 A *state* is any value that a program saves. A *record* is an instance of a dataclass, an attrs class or a
-msgspec Struct, and a *model* is a Pydantic model. `path` names a part of the state in error messages.
+msgspec Struct. In this package, a model is always Pydantic's. `path` names a part of the state in error
+messages.
 """
 
 from __future__ import annotations

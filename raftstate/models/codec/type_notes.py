@@ -2,7 +2,7 @@
 
 The *plain form* of a value has only dicts, lists and scalars. A `Cat(name="Tom")` becomes `{"name": "Tom"}`,
 and its note is `Note("Cat")`. With that note, a reader that expects `Cat | Dog` knows which one to make. The
-*parts* of a value are its fields, items or dict values, and each may have a note of its own.
+parts of a value are its fields, items or dict values, and each may have a note of its own.
 
 `note_of` makes notes when a value is stored, `note_bytes` keeps them with the value, and `typed` reads them.
 A note only chooses among the classes that an annotation allows. It names a class without its module, and

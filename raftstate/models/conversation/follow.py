@@ -19,7 +19,7 @@ from raftstate.models.base.follow import (
     numbers_in,
     position_of,
 )
-from raftstate.models.base.log.follow import DELETED, PAGE, entries_after, is_gone, mark_of
+from raftstate.models.base.log.follow import DELETED, PAGE, entries_after, generation_of, is_gone
 from raftstate.models.base.log.rows import LogHead
 from raftstate.models.codec.codec import encode_row
 from raftstate.models.conversation.details import details_of
@@ -40,7 +40,7 @@ class _Position(msgspec.Struct, array_like=True, omit_defaults=True, forbid_unkn
 
     Attributes:
         messages: how many messages.
-        mark: identifies the log, so that a new conversation of the same name is noticed; 0: unknown.
+        mark: the log's generation, so that a new conversation of the same name is noticed; 0: unknown.
         edits: the edits up to this revision of the store.
         details: the checksum of the details; 0: none.
         answers: for each unfinished answer its attempt, how many characters, and whether it was cut off.
@@ -79,7 +79,7 @@ class _Poll:
         self._chat = chat
         self._head = head
         self._notes: Notes = chat._notes(head)
-        self._position = replace(position, mark=mark_of(head.branch))
+        self._position = replace(position, mark=generation_of(head.branch))
         self._revision = revision
         self._found: list[FoundUpdate] = []
 

@@ -1,7 +1,7 @@
 """Follows a file as it grows; see `AsyncClient.follow_file` and `base.follow`.
 
-A position is a byte offset and a *mark*. The mark comes from the id of the file's content, so it shows
-whether the file was replaced.
+A position is a byte offset and a generation. The generation comes from the id of the file's content, so it
+shows whether the file was replaced.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from functools import partial
 
 from raftstate.errors import DataLossError
 from raftstate.models.base.follow import AsyncFollower, FoundUpdate, News, numbers_in, position_of
-from raftstate.models.base.log.follow import DELETED, mark_of
+from raftstate.models.base.log.follow import DELETED, generation_of
 from raftstate.models.base.store import Store
 from raftstate.models.files.files import Files
 
@@ -21,13 +21,13 @@ def follow(store: Store, name: str, after: str | int | None, owner: str | None =
     key = files.key(name)
 
     async def poll(at: str, revision: int) -> News:
-        offset, mark = numbers_in(at, 2)
+        offset, generation = numbers_in(at, 2)
         row = await store.get(key, revision=revision)
         head = None if row is None else files.heads.of_row(row)
         files.owner_of(head)
         if head is None or head.is_expired(store):
             return DELETED if offset else News()
-        if offset > head.size or mark not in (0, mark_of(head.content)):
+        if offset > head.size or generation not in (0, generation_of(head.content)):
             return DELETED
         if offset == head.size:
             return News()
@@ -36,7 +36,7 @@ def follow(store: Store, name: str, after: str | int | None, owner: str | None =
             raise DataLossError(f"file {name!r} is damaged: the piece at byte {offset:,} is missing")
         end = offset + len(data)
         return News(
-            [FoundUpdate(f"{end}-{mark_of(head.content)}", "data", lambda: data)], more=end < head.size
+            [FoundUpdate(f"{end}-{generation_of(head.content)}", "data", lambda: data)], more=end < head.size
         )
 
     return AsyncFollower(store, [key], poll, position_of(after, partial(numbers_in, count=2)), owner)

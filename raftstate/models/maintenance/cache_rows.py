@@ -4,7 +4,7 @@
     ("django cache", "until", time, key)    the entry may have expired by then
 
 A `set` reads nothing, so it can't delete the list row of the entry that it replaces. That row stays until it
-is due. The times are rounded up to *slots*, so a key that is set again and again has only a few such rows.
+is due. The times are rounded up to slots, so a key that is set again and again has only a few such rows.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Searches an owner's memories in an index that the process keeps in memory. `rows` has the stored format.
 
-Each search reads the owner's *head*, a row that every commit rewrites. If it has changed, the index reads the
+Each search reads the owner's head, a row that every commit rewrites. If it has changed, the index reads the
 commits that it has missed, and the memories that they name. If those commits are no longer kept, or don't
 follow its last one, it reads all memories again. It never reads old revisions, so compaction can't affect it.
 

@@ -90,7 +90,7 @@ class MemoryHead(msgspec.Struct, array_like=True, frozen=True, tag=1):
         birth: random. It tells these memories from those of an owner of the same name in another store.
         count: the number of memories, with those that have expired and are not yet deleted.
         serial: the number of the last commit.
-        mark: random, and new in each commit. After a restore from a backup, serials are used again.
+        mark: a nonce, new in each commit. After a restore from a backup, serials are used again.
         time_us: the latest `updated_us` of any memory.
     """
 
@@ -103,7 +103,7 @@ class MemoryHead(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
 
 class Changed(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """One commit: the mark of the commit before it, its own, and the memories that it wrote or deleted."""
+    """One commit: the nonce of the commit before it, its own, and the memories that it wrote or deleted."""
 
     follows: bytes
     mark: bytes

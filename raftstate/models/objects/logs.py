@@ -17,7 +17,7 @@ from raftstate.protocol.operations import Delete, Put
 
 
 class LogRows(Log):
-    """A log, seen as its rows. Its *family* is the set of logs that are forks of one another."""
+    """A log, seen as its rows. `base.log.rows` has the layout, and explains families."""
 
     async def prefixes(self) -> list[tuple[Element, ...]]:
         """Return the prefixes of the rows of its own branch."""

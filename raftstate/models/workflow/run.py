@@ -1,6 +1,6 @@
 """Runs the steps of a claimed workflow, and stores their results.
 
-A *claim* is a lock with a TTL. It lets one worker at a time write to the workflow.
+A workflow's claim is a lock with a TTL. It lets one worker at a time write to the workflow.
 
     ("workflow", name, "owner")    the claim, see `claim`
 

@@ -1,7 +1,7 @@
 """Saves checkpoints, each as the child of its writer's previous one.
 
 Most checkpoints are stored as a difference from an earlier one. The checkpoints needed to restore one are its
-*chain*.
+*delta chain*.
 
 Other clients may delete rows. So a difference is written in a transaction that compares the rows of its
 chain. If one is gone, or a prune is running, the writer reads again, and finally stores the state whole.

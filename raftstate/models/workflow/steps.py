@@ -76,7 +76,7 @@ class FailedAttempt(msgspec.Struct, frozen=True):
     traceback: str
 
 
-class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
+class PaymentMark(msgspec.Struct, frozen=True, omit_defaults=True):
     """Says whether a step was a payment, and how it was called; see `payments.missed`.
 
     Attributes:
@@ -99,7 +99,7 @@ class _AttemptRecord(msgspec.Struct, array_like=True, frozen=True, tag=1):
     ended_ms: int
     seconds: float
     failure: Failure
-    mark: Mark | None = None
+    mark: PaymentMark | None = None
 
 
 class StepRecord(msgspec.Struct, array_like=True, frozen=True, tag=1):
@@ -117,7 +117,7 @@ class StepRecord(msgspec.Struct, array_like=True, frozen=True, tag=1):
     payload: bytes
     error: str | None = None
     seconds: float | None = None
-    mark: Mark | None = None
+    mark: PaymentMark | None = None
 
 
 def step_key(rows: CheckpointRows, name: str) -> bytes:
@@ -132,7 +132,7 @@ async def record_of(
     result: bytes,
     error: str | None,
     seconds: float | None,
-    mark: Mark | None,
+    mark: PaymentMark | None,
 ) -> StepRecord:
     """Return the record of a step whose result is encoded."""
     return StepRecord(
@@ -151,7 +151,9 @@ async def record_of(
 async def encode_step(workflow: str, done_at: datetime, step: StepResult) -> bytes:
     """Encode a step that is no payment as one row. Raises InvalidArgumentError if it is too large."""
     result = codec.encode(step.value, "result")
-    record = await record_of(workflow, done_at, step.name, result, step.error, None, Mark(is_keyless=True))
+    record = await record_of(
+        workflow, done_at, step.name, result, step.error, None, PaymentMark(is_keyless=True)
+    )
     return step_row(record, record.payload)
 
 
@@ -231,13 +233,13 @@ def step_of(row: Row) -> Step:
     return Step(record.name, row.create_revision, record.done_at, record.size, record.error, record.seconds)
 
 
-def mark_of_step(row: Row) -> tuple[str, Mark | None]:
+def mark_of_step(row: Row) -> tuple[str, PaymentMark | None]:
     """Return the name and the mark in a step's row. Raises DataLossError."""
     record = _decode(row.value)
     return record.name, record.mark
 
 
-def mark_of_attempt(row: Row) -> tuple[str, Mark | None]:
+def mark_of_attempt(row: Row) -> tuple[str, PaymentMark | None]:
     """Return the step's name and the mark in an attempt's row. Raises DataLossError."""
     record = _decode_attempt(row)
     return record.step, record.mark
@@ -250,7 +252,7 @@ async def put_attempt(
     ended_at: datetime,
     seconds: float,
     failure: Failure,
-    mark: Mark | None,
+    mark: PaymentMark | None,
 ) -> None:
     """Store a failed attempt of a step."""
     ended_ms = int(ended_at.timestamp() * 1_000)

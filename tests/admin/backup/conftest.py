@@ -84,8 +84,8 @@ async def client(tmp_path: Path) -> AsyncIterator[AsyncClient]:
 
 @pytest.fixture
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Make parts and pages so small that a few pairs fill one."""
-    monkeypatch.setattr(chain_writer, "PART_BYTES", 1_500)
+    """Make segments and pages so small that a few pairs fill one."""
+    monkeypatch.setattr(chain_writer, "SEGMENT_BYTES", 1_500)
     monkeypatch.setattr(base_reader, "PAGE_BYTES", 1_500)
     monkeypatch.setattr(base_reader, "_PAGE_PAIRS_FIRST", 4)
 

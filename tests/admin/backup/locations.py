@@ -8,7 +8,7 @@ from raftstate._util.compression import zstd
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import Files
 from raftstate.admin.backup.opening import open_location
-from raftstate.admin.backup.reader import read_parts, select
+from raftstate.admin.backup.reader import read_segments, select
 from raftstate.client import AsyncClient
 from raftstate.errors import StorageError
 from raftstate.protocol.backup_note import PREFIX
@@ -45,5 +45,5 @@ def holding(files: Files, wanted: bytes) -> list[str]:
 def saved(files: Files) -> dict[bytes, bytes]:
     """Return the pairs that a restore gives, without those of backups."""
     catalog = Catalog(files)
-    last = {each.key: each for part in read_parts(catalog, select(catalog)) for each in part.records}
+    last = {each.key: each for segment in read_segments(catalog, select(catalog)) for each in segment.records}
     return {key: each.value for key, each in last.items() if each.version and not key.startswith(PREFIX)}

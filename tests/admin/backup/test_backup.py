@@ -16,11 +16,11 @@ import pytest
 from raftstate._connect import connect, connect_async
 from raftstate.admin.backup import chain_writer, writer
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.layout import Chain, Part
+from raftstate.admin.backup.layout import Chain, Segment
 from raftstate.admin.backup.lease_ends import LeaseEnds
 from raftstate.admin.backup.locations import Files
 from raftstate.admin.backup.opening import open_location
-from raftstate.admin.backup.reader import read_parts, select, verify
+from raftstate.admin.backup.reader import read_segments, select, verify
 from raftstate.admin.backup.writer import Backup, begin_backup
 from raftstate.client import AsyncClient, AsyncLock, Put
 from raftstate.errors import (
@@ -103,7 +103,7 @@ async def test_a_backup_has_every_write_acknowledged_before(client: AsyncClient,
     await client.put("a", b"2")
     chain = await take(client, files)
     catalog = Catalog(files)
-    records = [record for part in read_parts(catalog, select(catalog)) for record in part.records]
+    records = [record for segment in read_segments(catalog, select(catalog)) for record in segment.records]
     assert [record.value for record in records if record.key == b"a"] == [b"1", b"2"]
     assert [point.revision for point in chain.points] == sorted({point.revision for point in chain.points})
 
@@ -182,7 +182,7 @@ def end_ms(files: Files, lease: int) -> int:
     catalog = Catalog(files)
     selection = select(catalog)
     ends = LeaseEnds(selection.revision)
-    list(read_parts(catalog, selection, leases=ends))
+    list(read_segments(catalog, selection, leases=ends))
     return ends.end_ms(lease)
 
 
@@ -201,7 +201,7 @@ async def test_a_renewal_is_followed_without_any_write(
         chain = await backup.follow(chain, for_s=0.5, store_s=0.1)
         assert end_ms(files, renewed.id) >= wanted_ms
         assert await backup.follow(chain, for_s=0.5, store_s=0.1) == chain
-        for _ in range(4):  # parts are merged
+        for _ in range(4):  # segments are merged
             await backup.take()
     assert end_ms(files, renewed.id) >= wanted_ms
     assert end_ms(files, other.id) == others_ms < wanted_ms
@@ -368,9 +368,9 @@ async def test_parts_that_a_restore_reads_are_not_removed_when_changes_are_merge
         with catalog.reading():
             selection = select(catalog)
             await client.put("a", b"2")
-            chain = await backup.take()  # merges the last part with the new change
+            chain = await backup.take()  # merges the last segment with the new change
             assert chain.changes[0].name != selection.chain.changes[0].name
-            assert len(list(read_parts(catalog, selection))) == 2
+            assert len(list(read_segments(catalog, selection))) == 2
         await backup.take()
         assert files.read(selection.chain.path(selection.chain.changes[0])) is None
 
@@ -463,12 +463,12 @@ async def test_a_backup_asks_the_cluster_for_its_lock_because_its_clock_may_have
                     await save(chain)
 
             monkeypatch.setattr(backup._chains, "save", save_and_lose)
-            await backup.take()  # merges the last part with the new change
+            await backup.take()  # merges the last segment with the new change
 
     with pytest.raises(LockLostError):
         await go_on_without_the_lock()
     catalog = Catalog(files)
-    assert catalog.incomplete_parts(before[0]) == []
+    assert catalog.incomplete_segments(before[0]) == []
     assert (catalog.chains() == before) is not is_saved
 
 
@@ -509,16 +509,16 @@ async def test_a_change_is_rewritten_only_a_few_times_if_changes_are_stored_ofte
 ) -> None:
     written, pack = [], chain_writer.pack
 
-    def count(part: Part) -> bytes:
-        written.append(len(part.records))
-        return pack(part)
+    def count(segment: Segment) -> bytes:
+        written.append(len(segment.records))
+        return pack(segment)
 
     async with begin_backup(client, files) as backup:
         await backup.take()
         monkeypatch.setattr(chain_writer, "pack", count)
         for _ in range(64):
             chain = await backup.take()  # each has two changes: the previous one's note, and its own mark
-    assert sum(part.records for part in chain.changes) == 128
+    assert sum(segment.records for segment in chain.changes) == 128
     assert len(chain.changes) <= 8
     assert sum(written) <= 128 * 8
 

@@ -73,7 +73,7 @@ async def test_leases_that_have_ended_are_not_looked_for_in_each_part(
 async def test_one_part_and_one_page_are_read_ahead(client: AsyncClient, keys_read: list[bytes]) -> None:
     await client.put_many((b"k%d" % number, b"") for number in range(9))
     async with BaseReader(client, (await client.put("z", b"")).revision, b"", 1) as reader:
-        assert [record.key for record in await reader.next_part()] == [b"k0"]
+        assert [record.key for record in await reader.next_segment()] == [b"k0"]
         for _ in range(200):
             await client.get("z")  # lets the reader go as far as it will
             if len(keys_read) > 3:
@@ -89,7 +89,7 @@ async def test_pages_may_end_at_the_lowest_and_the_longest_keys(url: str, tmp_pa
         revision = max(each.revision for each in await client.put_many((key, b"") for key in keys))
         for done, after in enumerate([b"", *keys]):
             async with BaseReader(client, revision, after, 1 << 20) as reader:
-                assert [record.key for record in await reader.next_part()] == keys[done:]
+                assert [record.key for record in await reader.next_segment()] == keys[done:]
 
 
 async def test_an_error_reaches_the_caller_and_no_task_is_left(client: AsyncClient) -> None:
@@ -97,5 +97,5 @@ async def test_an_error_reaches_the_caller_and_no_task_is_left(client: AsyncClie
     await client.compact((await client.put("a", b"")).revision)
     async with BaseReader(client, revision, b"", 1) as reader:
         with pytest.raises(OutOfRangeError):
-            await reader.next_part()
+            await reader.next_segment()
     assert not [task for task in asyncio.all_tasks() if "BaseReader" in repr(task)]

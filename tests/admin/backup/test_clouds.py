@@ -11,7 +11,7 @@ from raftstate._connect import connect_async
 from raftstate.admin.backup import bucket
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.opening import open_location
-from raftstate.admin.backup.reader import read_parts, select, verify
+from raftstate.admin.backup.reader import read_segments, select, verify
 from raftstate.admin.backup.writer import begin_backup
 from raftstate.errors import StorageError
 from tests.admin.backup.clouds import PAGE, Cloud
@@ -39,7 +39,7 @@ async def test_a_backup_in_a_bucket_of_google_or_azure_is_complete(location: str
         assert [chain.folder for chain in await backup.prune(1)] == [first.folder]
     assert verify(catalog) == ([last], [])
     assert not files.list(first.folder)
-    records = [record for part in read_parts(catalog, select(catalog)) for record in part.records]
+    records = [record for segment in read_segments(catalog, select(catalog)) for record in segment.records]
     assert [record.value for record in records if record.key == b"a"] == [b"2"]
 
 

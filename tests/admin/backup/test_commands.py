@@ -24,7 +24,7 @@ from raftstate._util.shell import with_commands
 from raftstate.admin.backup import status_notes
 from raftstate.admin.backup.bucket import open_bucket
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.layout import Chain, Part, PartNote
+from raftstate.admin.backup.layout import Chain, Segment, SegmentNote
 from raftstate.admin.backup.locations import NoRoomError
 from raftstate.admin.backup.opening import open_location
 from raftstate.admin.doctor import cluster as doctor
@@ -232,12 +232,12 @@ def test_a_backup_that_follows_changes_continues_after_a_part_was_damaged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = open_location(str(tmp_path / "backup"))
-    write, parts = files.write, []
+    write, segments = files.write, []
 
     def write_damaged(path: str, content: bytes) -> None:
         if "/changes" in path:
-            parts.append(path)
-        write(path, b"x" * len(content) if parts == [path] else content)
+            segments.append(path)
+        write(path, b"x" * len(content) if segments == [path] else content)
         if len(Catalog(files).chains()) == 2:
             os.kill(os.getpid(), signal.SIGTERM)
 
@@ -255,12 +255,12 @@ def test_a_backup_that_follows_changes_removes_an_unfinished_copy_if_there_is_no
     (chain,) = Catalog(files).chains()
     begun = msgspec.structs.replace(chain, base_revision=chain.last + 1, base=())
     Catalog(files).save_begun(begun)
-    write, parts = files.write, []
+    write, segments = files.write, []
 
     def write_if_there_is_room(path: str, content: bytes) -> None:
         if "/changes" in path:
-            parts.append(path)
-            if len(parts) > 1 and files.list(begun.folder):
+            segments.append(path)
+            if len(segments) > 1 and files.list(begun.folder):
                 raise NoRoomError("no space left on device")
         write(path, content)
         if not files.list(begun.folder):
@@ -268,7 +268,7 @@ def test_a_backup_that_follows_changes_removes_an_unfinished_copy_if_there_is_no
 
     monkeypatch.setattr(files, "write", write_if_there_is_room)
     _run_backups(files, ClusterOptions(url, 30), 0.2, follow=True, keep=None, full=False)
-    assert len(parts) > 2
+    assert len(segments) > 2
 
 
 @pytest.mark.gate
@@ -396,7 +396,7 @@ def test_a_terminated_reader_removes_its_mark(
     done(run("backup", location, "--url", new_store(tmp_path)))
     read, before = Catalog.read, signal.signal(signal.SIGTERM, lambda number, frame: None)
 
-    def end_while_reading(catalog: Catalog, chain: Chain, note: PartNote) -> Part:
+    def end_while_reading(catalog: Catalog, chain: Chain, note: SegmentNote) -> Segment:
         assert list(location.glob("reading/*"))
         os.kill(os.getpid(), signal.SIGTERM)
         return read(catalog, chain, note)

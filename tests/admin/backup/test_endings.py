@@ -11,7 +11,7 @@ import pytest
 
 import raftstate
 from raftstate.admin.backup import chain_writer
-from raftstate.admin.backup.layout import Moment, Part, PartNote
+from raftstate.admin.backup.layout import Moment, Segment, SegmentNote
 from raftstate.admin.backup.lease_ends import LeaseEnds
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.testing import JobDriver
@@ -158,8 +158,8 @@ async def _an_hour_ago(_: Any) -> Moment:
 def test_a_lease_ends_as_recorded_unless_it_may_have_been_renewed(
     ends_ms: dict[int, int] | None, wanted_ms: list[int]
 ) -> None:
-    def note(first: int, last: int) -> PartNote:
-        return PartNote(
+    def note(first: int, last: int) -> SegmentNote:
+        return SegmentNote(
             name="",
             first=first,
             last=last,
@@ -171,8 +171,8 @@ def test_a_lease_ends_as_recorded_unless_it_may_have_been_renewed(
         )
 
     ends = LeaseEnds(8)
-    ends.add(note(1, 1), Part([], {1: 60_000, 2: 1_000}, ends_ms={1: 61_000, 2: 2_000}))
-    ends.add(note(2, 12), Part([], {}, [Moment(3, 3_000), Moment(9, 9_000)], ends_ms))
+    ends.add(note(1, 1), Segment([], {1: 60_000, 2: 1_000}, ends_ms={1: 61_000, 2: 2_000}))
+    ends.add(note(2, 12), Segment([], {}, [Moment(3, 3_000), Moment(9, 9_000)], ends_ms))
     assert [ends.end_ms(lease) for lease in (1, 2, 3)] == wanted_ms
 
 

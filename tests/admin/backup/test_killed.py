@@ -15,13 +15,13 @@ import pytest
 from raftstate._connect import connect
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.opening import open_location
-from raftstate.admin.backup.reader import read_parts, select, verify
+from raftstate.admin.backup.reader import read_segments, select, verify
 from raftstate.errors import FailedPreconditionError, OutOfRangeError
 from raftstate.supervisor import LocalCluster
 
 SMALL_PARTS = """
 from raftstate.admin.backup import chain_writer, writer
-chain_writer.PART_BYTES, writer.LOCK_TTL_S = 50_000, 1.0
+chain_writer.SEGMENT_BYTES, writer.LOCK_TTL_S = 50_000, 1.0
 from raftstate.cli import main
 main()
 """
@@ -36,7 +36,7 @@ def url(tmp_path: Path) -> Iterator[str]:
 
 
 def begin(location: str, url: str) -> subprocess.Popen[bytes]:
-    """Start a backup with small parts."""
+    """Start a backup with small segments."""
     return subprocess.Popen([sys.executable, "-c", SMALL_PARTS, "backup", location, "--url", url])
 
 
@@ -69,19 +69,19 @@ def test_a_killed_backup_is_completed_by_the_next(location: str, url: str, kills
                 continue  # no backup is finished yet
             whole += 1
             assert verify(catalog)[1] == []
-            assert sum(len(part.records) for part in read_parts(catalog, selection)) >= KEYS
+            assert sum(len(segment.records) for segment in read_segments(catalog, selection)) >= KEYS
             store.put_many((f"k{draw.randrange(KEYS):05}", b"%d" % number * 50) for _ in range(500))
         assert begin(location, url).wait() == 0
         selection = select(catalog)
         pairs = {}
-        for part in read_parts(catalog, selection):
-            pairs |= {record.key: record for record in part.records}
+        for segment in read_segments(catalog, selection):
+            pairs |= {record.key: record for record in segment.records}
         held = [
             (each.key, each.value, each.mod_revision) for _, each in sorted(pairs.items()) if each.version
         ]
         read = [(pair.key, pair.value, pair.mod_revision) for pair in store.scan(revision=selection.revision)]
     assert held == read
-    named = {chain.path(part) for chain in catalog.chains() for part in chain.parts}
+    named = {chain.path(segment) for chain in catalog.chains() for segment in chain.segments}
     left = {path for path in catalog.files.list() if not path.endswith(".json")}
     print(f"{whole} of {kills} kills came after a whole backup")
     assert named <= left

@@ -18,7 +18,7 @@ from raftstate.admin.backup.base_reader import BaseReader
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import Files
 from raftstate.admin.backup.opening import open_location
-from raftstate.admin.backup.proof import Marks
+from raftstate.admin.backup.proof import Markers
 from raftstate.admin.backup.reader import select, verify
 from raftstate.admin.backup.writer import begin_backup
 from raftstate.client import AsyncClient, AsyncWatch
@@ -134,15 +134,15 @@ async def test_an_unfinished_copy_of_a_lost_past_is_not_continued(store: Store, 
 async def test_a_store_that_goes_back_while_it_is_followed_never_joins_two_histories(
     files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_latest_mark: bool
 ) -> None:
-    live, old, put = tmp_path / "live", tmp_path / "old", Marks.put
+    live, old, put = tmp_path / "live", tmp_path / "old", Markers.put
 
-    async def go_back_and_put(marks: Marks):
+    async def go_back_and_put(markers: Markers):
         """By now the backup's watch has delivered the write that gets lost."""
         copy_sqlite(old, live)
         async with connect_async(f"sqlite:///{live}", keys=False) as other:
             await other.put("a", b"kept")
             await put_often(other, 5)
-        return await put(marks)
+        return await put(markers)
 
     # The backup may fail, and the engine itself may notice it first.
     with suppress(RaftstateError), monkeypatch.context() as patch:
@@ -156,7 +156,7 @@ async def test_a_store_that_goes_back_while_it_is_followed_never_joins_two_histo
             if not has_latest_mark:
                 await backup.take()
                 chain = select(Catalog(files)).chain
-            patch.setattr(Marks, "put", go_back_and_put)
+            patch.setattr(Markers, "put", go_back_and_put)
             while True:
                 if (await backup.follow(chain, for_s=0.05, store_s=0.05)).last > chain.last:
                     break
@@ -174,16 +174,16 @@ async def test_a_store_that_goes_back_while_it_is_followed_never_joins_two_histo
 async def test_following_outlasts_an_erase_unless_its_watch_has_lost_the_connection(
     client: AsyncClient, files: Files, monkeypatch: pytest.MonkeyPatch, was_resumed: bool
 ) -> None:
-    put = Marks.put
+    put = Markers.put
 
-    async def erase_and_put(marks: Marks):
+    async def erase_and_put(markers: Markers):
         await client.put("a", b"1")
         await client.erase("other")
-        return await put(marks)
+        return await put(markers)
 
     async with begin_backup(client, files) as backup:
         chain = await backup.take()
-        monkeypatch.setattr(Marks, "put", erase_and_put)
+        monkeypatch.setattr(Markers, "put", erase_and_put)
         if was_resumed:
             monkeypatch.setattr(AsyncWatch, "_was_resumed", lambda watch: True)
         with suppress(*[OutOfRangeError] * was_resumed):
@@ -227,15 +227,15 @@ async def test_a_chain_without_a_mark_is_replaced_and_stays_readable(
 async def test_a_full_copy_that_lacks_a_key_does_not_replace_the_older_one(
     store: Store, files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    next_part = BaseReader.next_part
+    next_segment = BaseReader.next_segment
 
     async def read_too_few(*arguments):
-        return [record for record in await next_part(*arguments) if record.key != b"b"]
+        return [record for record in await next_segment(*arguments) if record.key != b"b"]
 
     async with connect_async(store[0], keys=False) as client:
         await client.put_many([("a", b""), ("b", b"")])
         old = await take(client, files)
-        monkeypatch.setattr(BaseReader, "next_part", read_too_few)
+        monkeypatch.setattr(BaseReader, "next_segment", read_too_few)
         async with begin_backup(client, files) as backup:
             with pytest.raises(DataLossError, match="the full copy had 3 keys, and the store counts 4"):
                 await backup.take(full=True)

@@ -96,7 +96,7 @@ def test_the_next_backup_can_be_restored_whichever_file_is_lost(
 ) -> None:
     site.location = LOCATIONS[kind]
     site.back_up()
-    site.store.put("large", os.urandom(50_000))  # so that no later backup merges this part, and reads it
+    site.store.put("large", os.urandom(50_000))  # so that no later backup merges this segment, and reads it
     site.back_up()
     note = cloud.files[f"/{kind}/a/location/backup.json"]
     getattr(cloud, loss)(name)
@@ -295,17 +295,17 @@ def test_a_service_renews_its_full_copy_although_its_next_backup_is_far_away(
 
 @pytest.mark.gate
 def test_a_service_that_is_stopped_early_says_what_can_be_restored(site: Site, cloud: Cloud) -> None:
-    def stop_at_next_part() -> None:
+    def stop_at_next_segment() -> None:
         cloud.before = lambda method, path: (
             method == "PUT" and "/base-" in path and os.kill(os.getpid(), signal.SIGTERM)
         )
 
-    stop_at_next_part()
+    stop_at_next_segment()
     assert "nothing can be restored" in site.back_up("--follow")
     assert site.chains() == []
     stop_when(cloud, (lambda: points(cloud) == [2], lambda: None))
     assert "stopped" not in site.back_up("--every", "0.1s")
-    stop_at_next_part()
+    stop_at_next_segment()
     assert "stopped before this run had finished a backup" in site.back_up("--follow", "--full")
 
 

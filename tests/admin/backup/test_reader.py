@@ -19,15 +19,15 @@ from raftstate.admin.backup.layout import (
     Chain,
     LocationNote,
     Moment,
-    Part,
-    PartNote,
+    Segment,
+    SegmentNote,
     base_name,
     changes_name,
     pack,
     unseal,
 )
 from raftstate.admin.backup.opening import open_location
-from raftstate.admin.backup.reader import Selection, read_parts, select, verify
+from raftstate.admin.backup.reader import Selection, read_segments, select, verify
 from raftstate.errors import DataLossError, OutOfRangeError, StorageError
 
 
@@ -45,11 +45,11 @@ def stored(
     time_ms: int = 0,
     times: Sequence[Moment] = (),
     at: int = 10,
-) -> PartNote:
+) -> SegmentNote:
     """Write a part of the chain whose base is revision `at`, and return its entry."""
-    file, name = pack(Part(records, times=list(times))), f"{records[0].key.decode()}-{last}"
+    file, name = pack(Segment(records, times=list(times))), f"{records[0].key.decode()}-{last}"
     catalog.files.write(f"{at:020}/{name}", file)
-    return PartNote(
+    return SegmentNote(
         name=name,
         first=records[0].mod_revision,
         last=last,
@@ -118,12 +118,12 @@ def overlapping(catalog: Catalog) -> tuple[Chain, Chain]:
 
 
 @pytest.mark.parametrize("damaged", [0, 1])
-@pytest.mark.parametrize("part", [0, 1])
+@pytest.mark.parametrize("segment", [0, 1])
 def test_a_revision_is_restored_from_the_chain_that_is_not_damaged(
-    catalog: Catalog, overlapping: tuple[Chain, Chain], damaged: int, part: int
+    catalog: Catalog, overlapping: tuple[Chain, Chain], damaged: int, segment: int
 ) -> None:
     chain, whole = overlapping[damaged], overlapping[1 - damaged]
-    catalog.files.write(chain.path(chain.parts[part]), b"damaged")
+    catalog.files.write(chain.path(chain.segments[segment]), b"damaged")
     assert select(catalog, 25) == Selection(whole, 25)
 
 
@@ -131,8 +131,8 @@ def test_a_list_whose_parts_were_removed_is_not_restored_from(
     catalog: Catalog, overlapping: tuple[Chain, Chain]
 ) -> None:
     removed, whole = overlapping
-    for part in removed.parts:
-        catalog.files.remove(removed.path(part))
+    for segment in removed.segments:
+        catalog.files.remove(removed.path(segment))
     assert select(catalog) == Selection(whole, 40)
     assert select(catalog, 25) == Selection(whole, 25)
     assert select(catalog, time_ms=2_550) == Selection(whole, 25, 2_500)
@@ -269,10 +269,12 @@ class Counted:
 
 @pytest.mark.gate
 async def test_copying_keys_into_a_cluster_needs_little_memory(catalog: Catalog) -> None:
-    parts, keys = 40, 1_000
+    segments, keys = 40, 1_000
     base = tuple(
-        stored(catalog, [BackupRecord(b"%02d/%05d" % (part, key), b"", 10, 10, 1) for key in range(keys)], 10)
-        for part in range(parts)
+        stored(
+            catalog, [BackupRecord(b"%02d/%05d" % (segment, key), b"", 10, 10, 1) for key in range(keys)], 10
+        )
+        for segment in range(segments)
     )
     later = stored(catalog, [BackupRecord(b"00/00000", b"", 0, 11, 0)], 11)
     catalog.save(Chain(cluster_id=7, writer=1, base_revision=10, base_time_ms=0, base=base, changes=(later,)))
@@ -283,8 +285,8 @@ async def test_copying_keys_into_a_cluster_needs_little_memory(catalog: Catalog)
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert client.keys == parts * keys - 1
-    assert peak_bytes < parts * keys * 50
+    assert client.keys == segments * keys - 1
+    assert peak_bytes < segments * keys * 50
 
 
 def test_a_time_in_a_gap_is_refused_with_the_times_on_both_sides(
@@ -317,29 +319,31 @@ def test_a_time_that_a_skipped_chain_may_have_is_refused(
 
 @pytest.fixture
 def growing(catalog: Catalog) -> Chain:
-    """A chain with revisions 10 to 30, whose changes are in two parts. Revision N was made at N * 100 ms."""
+    """A chain with revisions 10 to 30, and two segments of changes. Revision N was made at N * 100 ms."""
     base = stored(catalog, changes(10, 10), 10, 1_000)
-    parts = (changes_part(catalog, 11, 20), changes_part(catalog, 21, 30))
-    chain = Chain(cluster_id=7, writer=1, base_revision=10, base_time_ms=1_000, base=(base,), changes=parts)
+    segments = (changes_part(catalog, 11, 20), changes_part(catalog, 21, 30))
+    chain = Chain(
+        cluster_id=7, writer=1, base_revision=10, base_time_ms=1_000, base=(base,), changes=segments
+    )
     catalog.save(chain)
     return chain
 
 
-def changes_part(catalog: Catalog, first: int, last: int) -> PartNote:
+def changes_part(catalog: Catalog, first: int, last: int) -> SegmentNote:
     times = [Moment(revision, revision * 100) for revision in range(first, last + 1)]
     return stored(catalog, changes(first, last), last, last * 100, times)
 
 
 def merge_before_read(catalog: Catalog, monkeypatch: pytest.MonkeyPatch, *lasts: int) -> None:
-    """Just before the part that ends at one of `lasts` is read, merge all changes with ten new ones."""
+    """Just before the segment that ends at one of `lasts` is read, merge all changes with ten new ones."""
     read = catalog.files.read
 
     def merge_and_read(path: str) -> bytes | None:
         if any(path.endswith(f"/a-{last}") for last in lasts):
             (chain,) = catalog.chains()
             catalog.save(replace(chain, changes=(changes_part(catalog, 11, chain.last + 10),)))
-            for part in chain.changes:
-                catalog.files.remove(chain.path(part))
+            for segment in chain.changes:
+                catalog.files.remove(chain.path(segment))
         return read(path)
 
     monkeypatch.setattr(catalog.files, "read", merge_and_read)
@@ -351,8 +355,10 @@ def test_a_reader_gets_each_change_once_if_parts_are_merged_meanwhile(
     catalog: Catalog, growing: Chain, monkeypatch: pytest.MonkeyPatch, lasts: tuple[int, ...], revision: int
 ) -> None:
     merge_before_read(catalog, monkeypatch, *lasts)
-    parts = read_parts(catalog, Selection(growing, revision))
-    assert [each.mod_revision for part in parts for each in part.records] == list(range(10, revision + 1))
+    segments = read_segments(catalog, Selection(growing, revision))
+    assert [each.mod_revision for segment in segments for each in segment.records] == list(
+        range(10, revision + 1)
+    )
 
 
 @pytest.mark.usefixtures("growing")

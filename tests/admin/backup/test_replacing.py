@@ -19,7 +19,7 @@ from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain
 from raftstate.admin.backup.locations import Files, NoRoomError
 from raftstate.admin.backup.opening import open_location
-from raftstate.admin.backup.reader import Selection, read_parts, select, verify
+from raftstate.admin.backup.reader import Selection, read_segments, select, verify
 from raftstate.admin.backup.writer import Backup, begin_backup
 from raftstate.client import AsyncClient
 from raftstate.errors import OutOfRangeError, StorageError
@@ -144,7 +144,9 @@ async def test_a_new_copy_continues_if_the_old_chain_is_damaged(
     async with copying(client, files, "/base-", told.append) as task:
         (old,) = Catalog(files).chains()
         files.write(old.path(old.changes[-1]), b"damaged")
-        revision = (await client.put("a", b"x" * 5_000)).revision  # large enough to be merged with that part
+        revision = (
+            await client.put("a", b"x" * 5_000)
+        ).revision  # large enough to be merged with that segment
         await until_async(lambda: told)
     assert "later changes can't be restored until everything is copied" in told[0]
     assert task.result().last >= revision
@@ -176,7 +178,7 @@ async def test_the_old_chain_stays_if_history_is_compacted_during_a_new_copy(
 
 @pytest.mark.gate
 @pytest.mark.usefixtures("small_parts")
-@pytest.mark.parametrize("left", ["nothing", "a copy", "a part"])
+@pytest.mark.parametrize("left", ["nothing", "a copy", "a segment"])
 async def test_the_old_chain_gets_the_changes_if_there_is_no_room_for_a_new_copy(
     client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left: str
 ) -> None:
@@ -267,8 +269,8 @@ async def check(client: AsyncClient, files: Files, draw: random.Random) -> None:
     for chain in chains:
         for revision in {chain.last, *(draw.randint(chain.base_revision, chain.last) for _ in range(3))}:
             found = {}
-            for part in read_parts(Catalog(files), Selection(chain, revision)):
-                found |= {record.key: record for record in part.records}
+            for segment in read_segments(Catalog(files), Selection(chain, revision)):
+                found |= {record.key: record for record in segment.records}
             held = [msgspec.structs.astuple(found[key])[:5] for key in sorted(found) if found[key].version]
             read = [
                 (pair.key, pair.value, pair.create_revision, pair.mod_revision, pair.version)

@@ -151,7 +151,7 @@ async def test_revisions_go_on_above_those_of_earlier_restores(
     old = await take(client, files)
     catalog = Catalog(files)
     old_ms = round((now_s - 1e6) * 1_000)
-    base = [msgspec.structs.replace(part, time_ms=old_ms) for part in old.base]
+    base = [msgspec.structs.replace(segment, time_ms=old_ms) for segment in old.base]
     catalog.save(msgspec.structs.replace(old, base_time_ms=old_ms, base=base))
     new = await take(client, files, full=True)
     given_out = []
@@ -210,7 +210,7 @@ async def test_a_restore_into_a_cluster_does_not_keep_the_changed_keys_in_memory
 ) -> None:
     await take(client, files)
     keys = [b"k%0400d" % number for number in range(3_000)]
-    monkeypatch.setattr(chain_writer, "PART_BYTES", 50_000)
+    monkeypatch.setattr(chain_writer, "SEGMENT_BYTES", 50_000)
     for at in range(0, len(keys), 100):
         await client.put_many((key, b"") for key in keys[at : at + 100])
         await take(client, files)
@@ -255,7 +255,7 @@ async def test_only_the_last_change_of_a_key_is_copied_into_a_cluster(
 async def test_a_restore_fills_the_pages_of_the_state(
     client: AsyncClient, files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(chain_writer, "PART_BYTES", 100_000)
+    monkeypatch.setattr(chain_writer, "SEGMENT_BYTES", 100_000)
     monkeypatch.setattr(row_sorter, "BATCH_BYTES", 100_000)
     draw = random.Random(1)
     await client.put_many((draw.randbytes(8).hex(), bytes(256)) for _ in range(5_000))

@@ -137,7 +137,7 @@ def test_an_export_says_where_it_met_a_damaged_thing(source: Place) -> None:
     source.store.put(job._async._rows.key_in("big", "data"), b"\xc1")
     done = source.run("export", "-")
     assert done.code != 0
-    assert "stopped at job 'q' 'big', or at the thing after it" in done.err
+    assert "stopped at job 'q' 'big', or at the object after it" in done.err
 
 
 @pytest.mark.gate

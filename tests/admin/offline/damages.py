@@ -28,7 +28,7 @@ from unittest.mock import patch
 import raftstate
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.opening import open_location
-from raftstate.admin.backup.reader import read_parts, select
+from raftstate.admin.backup.reader import read_segments, select
 from raftstate.admin.offline.recover import recover
 from raftstate.admin.offline.sqlite_file import recover_file
 from raftstate.cli import main
@@ -155,7 +155,11 @@ def check_backup(origin: Origin, folder: Path) -> Counter[str]:
     if command("backup", place, "--url", url_of(origin.engine, copy)):
         return Counter(["backups that failed"])
     catalog = Catalog(open_location(place))
-    saved = {each.key: each.value for part in read_parts(catalog, select(catalog)) for each in part.records}
+    saved = {
+        each.key: each.value
+        for segment in read_segments(catalog, select(catalog))
+        for each in segment.records
+    }
     return Counter(
         ["whole backups" if origin.values.items() <= saved.items() else "FAULT: a backup lacks keys"]
     )

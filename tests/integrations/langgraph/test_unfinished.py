@@ -22,7 +22,7 @@ from raftstate.integrations.langgraph import AsyncRaftSaver, RaftSaver
 from raftstate.integrations.langgraph.rows import Namespace
 from raftstate.integrations.langgraph.unfinished import Unfinished
 
-PLACE = Namespace("t", "")
+NAMESPACE = Namespace("t", "")
 
 
 class State(TypedDict):
@@ -110,19 +110,19 @@ async def test_a_read_is_repeated_if_something_was_stored_meanwhile() -> None:
         nonlocal reads
         reads += 1
         if reads < 3:
-            with unfinished.storing(PLACE):
+            with unfinished.storing(NAMESPACE):
                 await asyncio.sleep(0)
         with unfinished.storing(Namespace("another", "")):
             return reads
 
-    assert await unfinished.read_when_idle(PLACE, read) == 3
+    assert await unfinished.read_when_idle(NAMESPACE, read) == 3
 
 
 async def test_a_read_begins_when_all_that_was_begun_is_stored() -> None:
     unfinished, events = Unfinished(), []
 
     async def store(name: str, may_end: asyncio.Event) -> None:
-        with suppress(ConnectionError), unfinished.storing(PLACE):
+        with suppress(ConnectionError), unfinished.storing(NAMESPACE):
             await may_end.wait()
             events.append(name)
             raise ConnectionError
@@ -135,7 +135,7 @@ async def test_a_read_begins_when_all_that_was_begun_is_stored() -> None:
         tasks.create_task(store("first", first))
         tasks.create_task(store("second", second))
         await asyncio.sleep(0)
-        tasks.create_task(unfinished.read_when_idle(PLACE, read))
+        tasks.create_task(unfinished.read_when_idle(NAMESPACE, read))
         second.set()
         for _ in range(9):
             await asyncio.sleep(0)

@@ -38,7 +38,7 @@ def back_up_and_prune(site: Site, server: Server) -> None:
     assert "raftstate:" not in site.back_up("--keep", 1) + site.verify() + site.restore()
     [chain] = Catalog(open_location(site.location)).chains()
     keys = [f"keys/{chain.writer:020}-{copy}" for copy in "ab"]
-    needed = ["backup.json", chain.file("chain"), *map(chain.path, chain.parts), *keys]
+    needed = ["backup.json", chain.file("chain"), *map(chain.path, chain.segments), *keys]
     assert set(server.sizes()) == {f"app/{path}" for path in needed}
 
 

@@ -23,7 +23,7 @@ from raftstate.admin.backup.key_file_writer import has_had_keys
 from raftstate.admin.backup.layout import BackupRecord, Chain
 from raftstate.admin.backup.lease_ends import LeaseEnds
 from raftstate.admin.backup.pending import to_record
-from raftstate.admin.backup.reader import Selection, read_parts
+from raftstate.admin.backup.reader import Selection, read_segments
 from raftstate.admin.backup.saved_rows import SavedRows, SavedStore
 from raftstate.admin.expiring_keys import RunningLeases
 from raftstate.admin.loss import check_for_loss
@@ -97,13 +97,13 @@ async def restore_into(
         raises_revision: first raise the cluster's revision above the backup's newest; see `revisions`.
 
     Raises:
-        DataLossError: a part of the backup is missing or damaged; nothing was written.
+        DataLossError: a segment of the backup is missing or damaged; nothing was written.
         FailedPreconditionError: the objects can't be identified without the master keys, or the revision
             can't be raised; nothing was written.
         RaftstateError: as `AsyncClient.put`. Some keys may have been written; call again to copy the rest.
     """
     leases = LeaseEnds(selection.revision)
-    for _ in read_parts(catalog, selection, leases=leases):  # find damage before anything is written
+    for _ in read_segments(catalog, selection, leases=leases):  # find damage before anything is written
         pass
 
     async def lease_end(_key: bytes, lease: int) -> int:
@@ -113,8 +113,8 @@ async def restore_into(
         endings.read_backup(catalog)
         if endings.has_open:
             is_origin = await _is_origin(client, selection.chain)
-            is_part = bool(prefix) or choice != EVERYTHING
-            if is_origin or (is_part and await _has_had_keys(client)):
+            is_partial = bool(prefix) or choice != EVERYTHING
+            if is_origin or (is_partial and await _has_had_keys(client)):
                 await endings.read_store(client, is_origin=is_origin)
 
     writer = RowWriter(client, RestoredKeys(), lease_end)
@@ -125,8 +125,8 @@ async def restore_into(
         key_file = selection.keys.location_id, selection.keys.revision
         await _restore_encryption_keys(writer, selection.keys.records, prefix, choice, key_file)
     prefixes = _prefixes_to_read(prefix)
-    parts = read_parts(catalog, selection)
-    wanted = (record for part in parts for record in part.records if record.key.startswith(prefixes))
+    segments = read_segments(catalog, selection)
+    wanted = (record for segment in segments for record in segment.records if record.key.startswith(prefixes))
     await _write_all(
         await _for_data(writer, overwrite),
         _Source(wanted, selection.revision, follow),

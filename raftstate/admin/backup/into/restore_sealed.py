@@ -24,7 +24,7 @@ _WITH_LOGS = ("conversation", "agent", "workflow events", "claude transcript")
 
 
 class SealedRestorer:
-    """Restores the wanted rows. An object has *changed* if one of its rows differs from the backup."""
+    """Restores the wanted rows. An object has changed if one of its rows differs from the backup."""
 
     def __init__(self, saved: SavedRows, writer: RowWriter, endings: Endings) -> None:
         self._saved = saved

@@ -1,10 +1,10 @@
 """Keeps an agent's history in a conversation.
 
-A *turn* is two messages that a browser can show: the user's question and the agent's answer. The answer also
+A turn is two messages that a browser can show: the user's question and the agent's answer. The answer also
 holds the whole turn in the framework's format; see `Native`. The job stores only where the turn begins, and
 each replay reads the history from the conversation.
 
-A *part* of the history is one turn in the framework's format, or one other message.
+Each item of the history is one turn in the framework's format, or one other message.
 
 A turn that stops leaves a third kind of message, with its tool calls, so that the model doesn't repeat them.
 A worker that dies, or a job that is cancelled while it waits, can't append that. So each call is also noted
@@ -42,7 +42,7 @@ class PlainMessage(NamedTuple):
     text: str
 
 
-Part = str | PlainMessage | StoppedTurn
+HistoryItem = str | PlainMessage | StoppedTurn
 
 
 class Turn(NamedTuple):
@@ -91,8 +91,8 @@ class Chat:
         self._framework = framework
         self._id = id
         self._takes_shortened = takes_shortened
-        self._whole: list[Part] = []
-        """The parts before this turn, without any shortening."""
+        self._whole: list[HistoryItem] = []
+        """The items before this turn, without any shortening."""
         self.calls: dict[str, MadeCall] = {}
         """This turn's tool calls, by their steps."""
         self._noting = asyncio.Lock()
@@ -121,12 +121,12 @@ class Chat:
         length, pending = await chat.length_and_pending()
         return Start(id, length, sorted(pending - {id}))
 
-    async def history(self, start: Start) -> list[Part]:
+    async def history(self, start: Start) -> list[HistoryItem]:
         """Return the history before a turn: the framework's JSON for each of its turns, and other messages.
 
         A turn in which somebody has edited a message is plain, so that the model sees the edit.
         """
-        found: dict[str, Part] = {}
+        found: dict[str, HistoryItem] = {}
         shortened: dict[str, Shortened] = {}
         edited: set[str] = set()
         answered: set[str] = set()  # the ids of questions, and of the runs that have answered them
@@ -151,7 +151,7 @@ class Chat:
                 for old in (native.run,) if is_stopped and is_answered else (native.run, native.question):
                     found.pop(old, None)
                     shortened.pop(old, None)
-                found[key] = _part(native)
+                found[key] = _history_item(native)
                 if not is_stopped:
                     answered |= {native.run, native.question}
                 if native.shortened is not None and self._takes_shortened:
@@ -163,11 +163,11 @@ class Chat:
         if not has_question:  # the conversation was deleted
             return []
         self._whole = list(found.values())
-        # Take the newest shortened history whose source is unchanged, and add the parts that came after it.
+        # Take the newest shortened history whose source is unchanged, and add the items that came after it.
         for question, each in reversed(shortened.items()):
             if each.checksum == _checksum(self._whole[: each.replaces]):
                 later = list(found.items())[each.replaces :]
-                return [each.messages, *(part for id, part in later if id != question)]
+                return [each.messages, *(item for id, item in later if id != question)]
         return self._whole
 
     async def finish(self, start: Start, content: Any, turn: Turn) -> None:
@@ -253,13 +253,13 @@ class Chat:
             return
 
 
-def _part(native: Native) -> Part:
+def _history_item(native: Native) -> HistoryItem:
     is_own_form = native.framework == FORMAT
     return msgspec.json.decode(native.messages, type=StoppedTurn) if is_own_form else native.messages
 
 
-def _checksum(parts: list[Part]) -> str:
-    return blake2b(msgspec.msgpack.encode(parts), digest_size=16).hexdigest()
+def _checksum(items: list[HistoryItem]) -> str:
+    return blake2b(msgspec.msgpack.encode(items), digest_size=16).hexdigest()
 
 
 def _plain(message: Message) -> PlainMessage | None:

@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, RaftstateError
 from raftstate.integrations._shared.agents.calls import NO_RESULT, MadeCall
-from raftstate.integrations._shared.agents.chat import Chat, Part, Start, Turn
+from raftstate.integrations._shared.agents.chat import Chat, HistoryItem, Start, Turn
 from raftstate.integrations._shared.agents.model_errors import is_passing, retry_after_s
 from raftstate.integrations._shared.agents.servers import NoEndMarkError, Server, needs_plain_request
 from raftstate.models import AsyncConversation
@@ -162,7 +162,7 @@ class AgentRun:
 
     # ---- the chat
 
-    async def history(self, text: str, message_id: str | None) -> list[Part]:
+    async def history(self, text: str, message_id: str | None) -> list[HistoryItem]:
         """Begin the turn in the chat, and return what came before; see `Chat.history`."""
         if self._chat is None:
             return []

@@ -17,7 +17,7 @@ from raftstate.admin.export.lines import Found, Line, Name, Part, Wanted
 from raftstate.admin.export.staging import BATCH_BYTES, apply, sealed_for
 from raftstate.admin.export.values import Data
 from raftstate.errors import InvalidArgumentError
-from raftstate.integrations._shared.batches import ITEM_BYTES_MAX, PART_BYTES, PART_ITEMS
+from raftstate.integrations._shared.batches import ITEM_BYTES_MAX, TXN_BYTES, TXN_ITEMS
 from raftstate.integrations._shared.chats.claude_rows import NAME_BYTES_MAX, SUMMARY, Transcript, pointer_to
 from raftstate.integrations._shared.chats.lines import (
     ChatLine,
@@ -107,7 +107,7 @@ class ClaudeTranscriptLine(ChatLine, frozen=True, kw_only=True, tag="claude tran
 
     @override
     def check(self, parts: Iterable[ClaudeEntryLine], store: Store) -> None:
-        require_size(len(self._summary()), ITEM_BYTES_MAX - PART_BYTES, "its summary")
+        require_size(len(self._summary()), ITEM_BYTES_MAX - TXN_BYTES, "its summary")
         ids: set[str] = set()
         is_empty = True
         for part in parts:
@@ -136,10 +136,10 @@ class ClaudeTranscriptLine(ChatLine, frozen=True, kw_only=True, tag="claude tran
         length = 0
         session = owned(store, prefix_range(transcript.session), owner, what=f"session {self.name!r:.80}")
         items = (part.encoded() for part in parts)
-        for batch, is_last in batches_with_last(items, PART_ITEMS, BATCH_BYTES, lambda item: len(item[1])):
+        for batch, is_last in batches_with_last(items, TXN_ITEMS, BATCH_BYTES, lambda item: len(item[1])):
             change = Change((), (Put(transcript.summary_key, self._summary()),) if is_last else ())
             id, text = batch[0]
-            if len(text) > PART_BYTES:  # such an entry is a batch by itself
+            if len(text) > TXN_BYTES:  # such an entry is a batch by itself
                 change += await transcript.put_parts(session, text, None)
                 batch[0] = id, pointer_to(text)
             append = await transcript.log.prepare_append(batch, after=length, are_new=True)

@@ -6,7 +6,7 @@ import hashlib
 
 import raftstate
 from raftstate.errors import ConflictError, DataLossError
-from raftstate.integrations._shared.batches import PART_BYTES
+from raftstate.integrations._shared.batches import TXN_BYTES
 from raftstate.models.base.change import Change, commit, unmoved
 from raftstate.models.base.log.log import Log, LogEntry
 from raftstate.models.base.scan import scan
@@ -42,8 +42,8 @@ class Transcript:
         """
         prefix = ("claude part", *self._names, _digest(text))
         compares = []
-        for number, first in enumerate(range(0, len(text), PART_BYTES)):
-            put = raftstate.Put(pack((*prefix, number)), text[first : first + PART_BYTES])
+        for number, first in enumerate(range(0, len(text), TXN_BYTES)):
+            put = raftstate.Put(pack((*prefix, number)), text[first : first + TXN_BYTES])
             await store.txn().then(put).commit(timeout=timeout)
             compares.append(raftstate.where(put.key).exists())
         return Change(tuple(compares))

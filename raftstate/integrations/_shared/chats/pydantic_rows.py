@@ -24,7 +24,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 import raftstate
-from raftstate.integrations._shared.batches import ITEM_BYTES_MAX, parts
+from raftstate.integrations._shared.batches import ITEM_BYTES_MAX, in_batches
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.middleware import send
@@ -203,7 +203,7 @@ def _put_groups(
     entries: Sequence[NewEntry], lists: dict[str, tuple[str, ...]]
 ) -> list[list[tuple[str, raftstate.Put]]]:
     """Split the result of `_entry_puts` into parts that each fit a transaction."""
-    return list(parts(list(_entry_puts(entries, lists)), lambda each: each[1].size_bytes))
+    return list(in_batches(list(_entry_puts(entries, lists)), lambda each: each[1].size_bytes))
 
 
 def _entry_puts(

@@ -6,8 +6,8 @@
     graph 2                     gives the answers to the graph, and runs it on
     graph end                   deletes a thread that was only this run's
 
-A *turn* is all that one input causes in a thread. A step's result and the thread's checkpoints are stored in
-different commits, so each attempt of a step first looks how far earlier ones have come:
+A graph's turn is all that one input causes in its thread. A step's result and the thread's checkpoints are
+stored in different commits, so each attempt of a step first looks how far earlier ones have come:
 
 - The metadata of the turn's checkpoints has its mark. If there is one, the thread has the input.
 - LangGraph stores the answers that a task has taken. If a task got one twice, its next `interrupt` would

@@ -1,4 +1,4 @@
-"""Keeps the index entry of one workflow or thread (an *object*) up to date.
+"""Keeps the index entry of one workflow or thread up to date.
 
 Each write updates the entry in the same transaction. It adds no compare for that, so writers don't conflict.
 Instead, the response shows which entry was replaced. If another writer had changed it, a second transaction

@@ -1,4 +1,4 @@
-"""The key layout of the index of workflows or threads. An *object* is one workflow or thread.
+"""The key layout of the index of workflows or threads.
 
     (prefix, "entry", id)                       what the index knows about an object
     (prefix, "time", -at, id)                   all objects, the newest first

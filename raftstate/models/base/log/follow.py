@@ -1,8 +1,8 @@
 """Yields the entries of a log as they are appended; see `base.follow`.
 
-A reader's position has the number of an entry, and a *mark* of the log's branch. The mark shows whether the
-log was deleted and created again since. A restore may take a log back, and keeps its branch. So the position
-also has a checksum of that entry's id. A position without one is accepted, too.
+A reader's position has the number of an entry, and a *generation*, which comes from the log's branch. It
+shows whether the log was deleted and created again since. A restore may take a log back, and keeps its
+branch. So the position also has a checksum of that entry's id. A position without one is accepted, too.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ DELETED = News([FoundUpdate("0", "deleted")], more=True)
 """The object that the reader has followed was deleted. It goes on with the next one of the same name."""
 
 
-def mark_of(branch: bytes) -> int:
+def generation_of(branch: bytes) -> int:
     """Return a short number that distinguishes a log from an earlier one of the same name. It is never 0."""
     return int.from_bytes(branch[-BRANCH_RANDOM_BYTES:][:4]) + 1
 
 
-async def is_gone(log: Log, head: LogHead | None, position: int, mark: int, last: int) -> bool:
-    """Return whether a reader has seen another log than this one. `mark` 0: unknown.
+async def is_gone(log: Log, head: LogHead | None, position: int, generation: int, last: int) -> bool:
+    """Return whether a reader has seen another log than this one. `generation` 0: unknown.
 
     `last`: the checksum of its last entry's id; 0: don't check it. That takes a read, so only the position
     that a reader comes back with is checked.
     """
     if head is None:
-        return bool(position or mark)
-    if position > head.length or mark not in (0, mark_of(head.branch)):
+        return bool(position or generation)
+    if position > head.length or generation not in (0, generation_of(head.branch)):
         return True
     entries = await log.read(head, position, position, None) if last and position >= head.first else []
     return any(checksum_of(each.id) != last for each in entries)
@@ -80,14 +80,16 @@ def follow_log(
     """
 
     async def read_news(at: str, revision: int) -> News:
-        position, mark, last = numbers_in(at, 3)
+        position, generation, last = numbers_in(at, 3)
         head = None if await has_expired() else await log.head()
-        if await is_gone(log, head, position, mark, last if at == after else 0):
+        if await is_gone(log, head, position, generation, last if at == after else 0):
             return DELETED
         if head is None:
             return News()
         entries, more = await entries_after(log, head, position)
-        ids = {f"{each.position}-{mark_of(head.branch)}-{checksum_of(each.id)}": each for each in entries}
+        ids = {
+            f"{each.position}-{generation_of(head.branch)}-{checksum_of(each.id)}": each for each in entries
+        }
         return News([FoundUpdate(id, kind, partial(to_data, each)) for id, each in ids.items()], more)
 
     position = position_of(after, partial(numbers_in, count=3))

@@ -1,7 +1,6 @@
 """An append-only log that can be forked and pruned. Conversations and events are stored in such logs.
 
-Each entry is stored once, however many forks share it. A log *reads* an entry if the entry is part of that
-log. `prefix` is the log's own key prefix. The rows:
+Each entry is stored once, however many forks share it.  `prefix` is the log's own key prefix. The rows:
 
     (*prefix, "head")                                the log's length, and which branches hold its entries
     (*prefix, "left", branch, position)              entries that the log no longer reads, still to be deleted

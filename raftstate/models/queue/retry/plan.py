@@ -1,6 +1,6 @@
 """Chooses the calls that `retry(from_step=)` drops, and builds the `RetryPlan`.
 
-A *call* is a step, a wait or a child of the job. Dropping it deletes its result, so that it runs again.
+Dropping a call deletes its result, so that it runs again.
 A *join* is a wait for children.
 """
 
@@ -154,7 +154,7 @@ async def plan_for(
     remedy = await remedy_for(rows, job, timeout, dropped)
     span = below(rows.keys_of(job).of_run(StepRow.CHILD_OUTCOME))
     outcomes = scan(rows.store, *span, timeout=timeout)
-    # `child_statuses` and `caught` are looked up by `Call.part`, a call's name as it appears in keys.
+    # `child_statuses` and `caught` are looked up by `Call.key_name`, a call's name as it appears in keys.
     child_statuses = {unpack(row.key)[-1]: outcome_in(row).status async for row in outcomes}
     span = below(rows.keys_of(job).of_run(StepRow.ERROR))
     at = len(unpack(span[0][:-1]))
@@ -163,14 +163,14 @@ async def plan_for(
     kept = list[Call]()
     for call in history.in_order():
         # A step with neither a result nor a caught error runs again, unless an enclosing step has a result.
-        lacks_result = call.is_step and call.last("step") is None and call.part not in caught
+        lacks_result = call.is_step and call.last("step") is None and call.key_name not in caught
         is_repeated = lacks_result and not any(each.last("step") for each in history.outer_steps(call))
         if call.name in dropped or call.name in remedy.names or is_repeated:
             again.append(call)
         else:
             kept.append(call)
     obstacles = [*remedy.obstacles, *await _parent_obstacle(rows, job, timeout)]
-    if cancelled := [call.name for call in kept if child_statuses.get(call.part) == "cancelled"]:
+    if cancelled := [call.name for call in kept if child_statuses.get(call.key_name) == "cancelled"]:
         obstacles.append(f"these children were cancelled, and stay so: {format_names(cancelled)}")
     if exposed := _kept_before_handler(drop, kept):
         obstacles.append(f"its cancel's handler may also have undone the kept {format_names(exposed)}")

@@ -1,7 +1,8 @@
 """Refuses a retry that would build on work that a handler may have undone, as by a refund.
 
-No row says what a step does. So a *handler* is any step or child that has begun after a cancel or an error,
-and it may have undone whatever came before. A wait's timeout counts as an error. These retries are refused:
+No row says what a step does. So any step or child that has begun after a cancel or an error counts as a
+handler, and it may have undone whatever came before. A wait's timeout counts as an error. These retries are
+refused:
 
     the retry                                       is refused if
     takes back a cancel that has a handler          it keeps an earlier payment; without `from_step`, always
@@ -112,7 +113,7 @@ class _Past:
     async def against_errors(self, drop: Drop) -> str | None:
         failed = await self._failed_calls()
         for call in drop.calls:
-            if call.part not in failed and not _has_timed_out(call.wait):
+            if call.key_name not in failed and not _has_timed_out(call.wait):
                 continue
             start, end = self._time_after_error(call)
             later = (each for each in self._work if start < each.began < end)
@@ -120,7 +121,7 @@ class _Past:
                 needed = [each for each in await self._payments() if each.began < handlers[0].began]
                 if not set(needed) <= set(drop.calls):
                     names = [each.name for each in handlers]
-                    cause = "error" if call.part in failed else "timeout"
+                    cause = "error" if call.key_name in failed else "timeout"
                     return self._explain(names, f"the {cause} of {call.name!r:.80}", needed, drop)
         return None
 
@@ -128,7 +129,7 @@ class _Past:
         return await payments_in(self._history, self._rows, self._job, self._timeout)
 
     async def _failed_calls(self) -> set[Element]:
-        """Return the `Call.part` of the calls whose errors a replay would raise again."""
+        """Return the `Call.key_name` of the calls whose errors a replay would raise again."""
         parts = set[Element]()
         for kind in StepRow.ERROR, StepRow.KEPT_ERROR, StepRow.CUT:
             prefix = self._keys.of_run(kind)

@@ -1,8 +1,8 @@
 """One run of a job's function, with its steps, waits and children.
 
-A wait that can't end yet suspends the function, and the worker *parks* the job: it becomes a delayed job
+A wait that can't end yet suspends the function, and the worker parks the job: it becomes a delayed job
 without a thread or a lease. Later the function runs again from its start, and each named call returns its
-stored result. That is a *replay*.
+stored result. That is a replay.
 
 `worker.job_try.run_try` tells a try from top to bottom. Within it:
 

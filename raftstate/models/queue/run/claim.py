@@ -1,9 +1,9 @@
 """The reads and writes of a running job. Requests are retried during an outage of the store.
 
-A worker *claims* a job by writing its record, and the revision of that write is the fencing `token`. The
+A worker claims a job by writing its record, and the revision of that write is the fencing `token`. The
 job's writes compare it, so they are refused once the job was cancelled or taken from the worker.
 
-A *run* is one call of the job's function, under one claim.
+Each run of the job's function has a claim of its own.
 
 When a run may not write, `require_claim` raises. The first line that applies decides:
 

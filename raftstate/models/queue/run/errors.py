@@ -147,7 +147,7 @@ class StoredErrors:
         if call is None or failure is None:
             return None
         for step in self._history.outer_steps(call):
-            scopes = {} if step.name in claim.call_order.began else self._untaken.get((step.part, 0), {})
+            scopes = {} if step.name in claim.call_order.began else self._untaken.get((step.key_name, 0), {})
             for scope, row in scopes.items():
                 outer = decode_row(row.value, Caught, f"an error of {claim.what}")
                 for caught in (outer, outer.cause):

@@ -1,6 +1,6 @@
 """Keeps a job's function from writing its log, its labels and its progress again when it reruns.
 
-A resumed run is a *replay* until it passes a wait that was open, or makes a new call (a step, wait or child).
+A resumed run is a replay until it passes a wait that was open, or makes a new call (a step, wait or child).
 But code outside steps may take a different path, as a polling loop does. So log lines are held back rather
 than dropped: if a new call or the function's end comes next, no earlier run has written them.
 

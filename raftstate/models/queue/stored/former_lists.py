@@ -1,6 +1,6 @@
 """The lists of a job whose record has `is_restricted` or `is_guarded`. No such record is written any more.
 
-Its lists are those of `rows`, but three of them are named after its *family*, "restricted" or "guarded":
+Its lists are those of `rows`, but three of them are named after its *list family*, "restricted" or "guarded":
 
     (family, ...)               in place of ("waiting", ...)
     (family + " with", ...)     in place of ("with", ...)

@@ -1,7 +1,7 @@
 """The key layout of a queue, and the transactions that move a job from one state to the next.
 
 All keys begin with ("queue", name). A job has a record (see `base.records`), and a row in one of the lists
-below. A *list* is a key range that indexes jobs. That row serves as queue entry, claim and index at once:
+below. That row serves as queue entry, claim and index at once:
 
     ("waiting", "cron", due, id)              a schedule, which adds a job each time that it is due
     ("waiting", "later", due, id)             it may run from that time on

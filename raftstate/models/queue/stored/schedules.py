@@ -1,4 +1,4 @@
-"""Adds the jobs of a schedule, its *runs*, and lists the last ones.
+"""Adds the jobs of a schedule, its *scheduled runs*, and lists the last ones.
 
 Runs that must not overlap share a group, so the group's row says whether one is under way.
 

@@ -1,6 +1,6 @@
 """Records in a job's timeline when its calls began and ended, by the run's counter and not by a clock.
 
-These *notes* are fields of entries that are written anyway, so they cost no commit. `history` reads them.
+These notes are fields of entries that are written anyway, so they cost no commit. `history` reads them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Rebuilds the order of a job's calls (steps, waits and children) from its timeline.
 
 `retry(from_step=)` and `strict=True` need to know when each call began and ended. An entry of the timeline
-can carry *notes* about that; see `call_order`.
+can carry notes about that; see `call_order`.
 
 The order in which their rows were created orders the runs, and a run's counter orders what happened in it.
 Clocks decide in two cases only. An import writes several runs in one commit, if their times are in order. And
@@ -65,7 +65,7 @@ class Call:
     """A step with its attempts and pauses, a wait, a child, or a child and its join under one name."""
 
     name: str
-    part: Element
+    key_name: Element
     """Its name as it appears in keys."""
     began: Moment
     written: list[Written] = field(default_factory=list)
@@ -240,11 +240,11 @@ class History:
             noted = self.get(name)
             self._dropped[name].append((began if noted is None else min(began, noted.began), retried))
         remaining = (call for call in self.calls.values() if call.written and call.name not in names)
-        self.calls = {call.part: call for call in remaining}
+        self.calls = {call.key_name: call for call in remaining}
 
     def _call(self, name: str, began: Moment) -> Call:
-        part = id_component(name, "step", "name")
-        call = self.calls.setdefault(part, Call(name, part, began))
+        key_name = id_component(name, "step", "name")
+        call = self.calls.setdefault(key_name, Call(name, key_name, began))
         call.began = min(call.began, began)
         return call
 
@@ -273,12 +273,12 @@ class History:
 
     def _add_bare_step(self, row: Row, key: bytes) -> None:
         """Add a step that has no entry in the timeline. `key`: for its entry, once it is dropped."""
-        part = unpack(row.key)[-1]
+        key_name = unpack(row.key)[-1]
         run = (row.create_revision, 0)
-        if part not in self.calls:
-            name = part if isinstance(part, str) else "(a long name)"
+        if key_name not in self.calls:
+            name = key_name if isinstance(key_name, str) else "(a long name)"
             written = Written(Moment(run, 1), 0, key, TimelineRow("step", name))
-            self.calls[part] = Call(name, part, Moment(run, 0), [written])
+            self.calls[key_name] = Call(name, key_name, Moment(run, 0), [written])
 
 
 def format_names(names: list[str], shown: int = NAMES_SHOWN) -> str:

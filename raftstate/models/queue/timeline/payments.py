@@ -1,4 +1,4 @@
-"""Finds a job's *payments*: its steps that have asked for their idempotency keys, and its children with one.
+"""Finds a job's payments: its steps that have asked for their idempotency keys, and its children with one.
 
 A call's outcome records that it has none. So whatever lacks that record counts as a payment: a child that has
 not ended, and a step or a child that was stored without the mark. raftstate's own steps never count.
@@ -32,7 +32,7 @@ async def payments_in(history: History, rows: JobRows, job: JobRecord, timeout: 
     ended = await child_outcomes(history, rows, job, timeout)
     keyless = {part for part, outcome in ended.items() if outcome.is_keyless}
     calls = history.in_order()
-    found = [it for it in calls if _has_used_key(it) or (it.last("child") and it.part not in keyless)]
+    found = [it for it in calls if _has_used_key(it) or (it.last("child") and it.key_name not in keyless)]
     own = await own_steps_in(history, rows, job, timeout) if found else ()
     return [call for call in found if call.name not in own]
 
@@ -42,13 +42,13 @@ async def standing_payments(history: History, rows: JobRows, job: JobRecord, tim
     ended = await child_outcomes(history, rows, job, timeout)
     beyond = {part for part, outcome in ended.items() if outcome.status != "cancelled"}
     found = await payments_in(history, rows, job, timeout)
-    return [call for call in found if call.part in beyond or not call.last("child")]
+    return [call for call in found if call.key_name in beyond or not call.last("child")]
 
 
 async def child_outcomes(
     history: History, rows: JobRows, job: JobRecord, timeout: Timeout
 ) -> dict[Element, ChildOutcome]:
-    """Return how the job's children have ended, by their `Call.part`."""
+    """Return how the job's children have ended, by their `Call.key_name`."""
     if not any(call.last("child") for call in history.calls.values()):
         return {}
     found = scan(rows.store, *below(rows.keys_of(job).of_run(StepRow.CHILD_OUTCOME)), timeout=timeout)

@@ -1,4 +1,4 @@
-"""Shares the capacity of a worker's pool among its queues. A *slot* is room for one running job.
+"""Shares the capacity of a worker's pool among its queues. Each running job takes one slot.
 
 The worker has one runner for each queue. The runners take turns at claiming the free slots.
 """

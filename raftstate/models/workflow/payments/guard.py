@@ -22,7 +22,7 @@ from raftstate.models.workflow.payments import lives
 from raftstate.models.workflow.payments.followed import Call, FollowedErrors
 from raftstate.models.workflow.payments.missed import MissedPayments, Outcome
 from raftstate.models.workflow.rows import CheckpointRows
-from raftstate.models.workflow.steps import Mark, mark_of_attempt, mark_of_step
+from raftstate.models.workflow.steps import PaymentMark, mark_of_attempt, mark_of_step
 
 
 def current_flow() -> object:
@@ -57,7 +57,7 @@ class PaymentGuard:
         """The steps whose last call has got no key, each with the error."""
         self.is_resuming = False
         """Whether the program has listed the finished steps. It may then skip them."""
-        self._marks: dict[str, Mark] = {}
+        self._marks: dict[str, PaymentMark] = {}
         self._is_denied = False
         self._saved_at = 0
         self._missed: MissedPayments | None = None
@@ -92,16 +92,16 @@ class PaymentGuard:
             is_main = flow is self.main_flow
             self.calls[name] = Call(flow, is_main, sys.exception() is not None)
             is_alone = is_main and len(self._active) == len(outer)
-            self._marks[name] = Mark(True, outer, not is_alone)
+            self._marks[name] = PaymentMark(True, outer, not is_alone)
             self.refusals.pop(name, None)
         yield
 
-    def mark_of(self, name: str) -> Mark:
+    def mark_of(self, name: str) -> PaymentMark:
         """Return what to store with an outcome of a step."""
         mark = self._marks[name]
         if name in self._running.payments:
-            return Mark(False, mark.outer, mark.is_concurrent)
-        return Mark(True, missed=mark.missed)
+            return PaymentMark(False, mark.outer, mark.is_concurrent)
+        return PaymentMark(True, missed=mark.missed)
 
     async def load(self, stored: StoredRows) -> None:
         """Read the payments of earlier runs, before the first step runs."""
@@ -134,7 +134,7 @@ class PaymentGuard:
         if not mark.is_concurrent and not self.is_resuming:
             missed = self._missed.before(name, self.calls, self._active)
         if missed:
-            self._marks[name] = Mark(True, mark.outer, missed=missed)
+            self._marks[name] = PaymentMark(True, mark.outer, missed=missed)
             self.refusals[name] = self._missed.refusal(name, missed)
         elif self._is_denied:
             self.refusals[name] = PermissionDeniedError(

@@ -1,6 +1,6 @@
 """Refuses a new payment while a workflow has one that this run has not come to.
 
-A *payment* is a step that has asked for its idempotency key, even if it has then failed. If a run misses
+A payment is a step that has asked for its idempotency key, even if it has then failed. If a run misses
 one, a deploy may have renamed it. But unlike a job, a workflow has no journal, and need not replay from its
 start. So these payments don't count, because unchanged code may miss them, too:
 
@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from raftstate.errors import FailedPreconditionError
 from raftstate.models.base.steps.own import is_of_durable
-from raftstate.models.workflow.steps import Mark
+from raftstate.models.workflow.steps import PaymentMark
 
 
 class Outcome(NamedTuple):
@@ -24,7 +24,7 @@ class Outcome(NamedTuple):
 
     name: str
     revision: int
-    mark: Mark | None
+    mark: PaymentMark | None
 
 
 class MissedPayments:
@@ -45,7 +45,7 @@ class MissedPayments:
         self._refused_for: dict[str, tuple[str, ...]] = {}
         """Step -> the payments for which its last attempt was refused. A checkpoint doesn't lift that."""
         for each in sorted(outcomes, key=lambda each: each.revision):
-            mark = each.mark or Mark()
+            mark = each.mark or PaymentMark()
             self._revisions[each.name] = each.revision
             self._refused_for[each.name] = mark.missed
             if mark.is_keyless or (each.mark is None and is_of_durable(each.name)):

@@ -1,9 +1,8 @@
 """What a run does when its job is cancelled. `queue.cancelling` has the canceller's side.
 
-A hard cancel takes the claim away. A *tidy* cancel raises `JobCancelledError` in the function, which may then
+A hard cancel takes the claim away. A tidy cancel raises `JobCancelledError` in the function, which may then
 run steps that undo its work. The cancel *lands* when the first call raises it.
 
-A *call* is a step, a wait or a child. A *handler* is an `except` or `finally` block of the job's function.
 The cancel *passes over* a call if that call runs as usual, and a later one raises the cancel. Such a call is
 *spared*. A task is *owed* the cancel until one of its calls has raised it.
 

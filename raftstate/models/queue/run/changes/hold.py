@@ -1,4 +1,4 @@
-"""Puts a job *on hold* when its replay would go wrong.
+"""Puts a job on hold when its replay would go wrong.
 
 A hold is a question on the topic `HELD`. So it needs no status of its own, costs no try, and shows wherever
 questions do. Nothing new begins, and the job parks on that question alone, so no timer or child wakes it.

@@ -1,9 +1,9 @@
 """Lets a job make no new payment, and not end, while it has a payment that its code has not come to.
 
 Only its own name finds a payment's result and its key, so a renamed one would be made again. Such a payment
-is *missed*. `timeline.payments` says which calls are payments; all others are free to change.
+is missed. `timeline.payments` says which calls are payments; all others are free to change.
 
-A step is *refused* when it asks for its key, which is before its request. A child or `again` is refused
+A step is refused when it asks for its key, which is before its request. A child or `again` is refused
 before it begins. The run then ends, and `settle` decides: the job is held, or it is replayed once more,
 because another task has got further meanwhile.
 """
@@ -223,7 +223,7 @@ async def _recorded(run: JobRun, history: timeline.History) -> list[_Payment]:
             call.map_name or call.name,
             _names_around(call, [*history.outer_steps(call), *homes.get(call.name, ())]),
             is_step=call.is_step,
-            is_unfinished=call.last("child") is not None and call.part not in ended,
+            is_unfinished=call.last("child") is not None and call.key_name not in ended,
         )
         for call in await payments_in(history, claim.rows, claim.record, None)
         if not all(each.entry.is_stray for each in call.written)

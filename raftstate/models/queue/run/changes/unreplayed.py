@@ -1,7 +1,7 @@
 """Finds the *unreplayed* calls: those that an earlier run has finished, and this run has not made yet.
 
 A tidy cancel needs them, because the function can't undo a step whose code it has not reached. Calls that a
-deploy is known to have removed don't count. They do count as *missed*, which is for the `warning` at a job's
+deploy is known to have removed don't count. They do count as missed, which is for the `warning` at a job's
 end: code that an error has skipped looks just like code that was removed.
 
 An example: the first run finished the steps "a", "b", "c" and "d", and crashed. A deploy removes "a". This
@@ -12,7 +12,7 @@ A call is known in three forms:
 
 - Its *name* is the one that the function gave it, such as "charge". The history has names.
 - Its *short name* is the same, except that a long name is cut and gets a hash. This module compares these.
-- Its *key* is a count and its short name, such as "0 charge". The stored order has keys; see `Entry`.
+- Its key is a count and its short name, such as "0 charge". The stored order has keys; see `Entry`.
 """
 
 from __future__ import annotations

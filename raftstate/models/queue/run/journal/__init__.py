@@ -3,8 +3,8 @@
 Concurrent tasks may make other calls if their results come in another order, as in a race of two waits. So a
 replay must see the outcomes in the order of the first run. To *deliver* one is to let its caller go on.
 
-A *call* is a step, a wait or a child. An *outcome* is a call's result, an error or a tidy cancel. It is
-stored under the name of its call. The `order` adds an *entry* for it, which also lists the calls that were
+A call's outcome is
+stored under the name of its call. The `order` adds an entry for it, which also lists the calls that were
 made since the last entry.
 
 1. One writer commits outcomes together with their entries, and then delivers them in that order.
@@ -12,7 +12,7 @@ made since the last entry.
    delivery. Straight-line code needs no turns.
 3. New calls begin when all entries are delivered. A commit ends at most one wait, so no message goes to a
    call that the winner of a race cancels.
-4. An outcome without an entry is *loose*. It is delivered after the entries, and gets one then. A job that
+4. An outcome without an entry is loose. It is delivered after the entries, and gets one then. A job that
    was stored without a journal has only such outcomes. A message that was handed over is one, too.
 5. If a listed call doesn't come, the code has changed. The remaining entries are kept as the `former` order.
    New calls go first, and recorded ones keep their order.

@@ -1,9 +1,9 @@
 """`Journal` delivers outcomes, and lets new calls begin. The package's docstring has its rules.
 
-Each call goes through the same stages. `add` registers it, and queues it as *new* (it has no stored outcome),
-*loose* (it has one, and waits for its entry) or *early* (it waits for its position in the `former` order).
-The caller then waits for its *turn*. A new call does its work, passes the outcome to `store`, and waits for
-another turn. `leave` ends the call.
+Each call goes through the same stages. `add` registers it, and queues it as new (it has no stored outcome),
+loose (it has one, and waits for its entry) or early (it waits for its position in the `former` order). The
+caller then waits for its turn. A new call does its work, passes the outcome to `store`, and waits for another
+turn. `leave` ends the call.
 
 `_advance` hands out the turns. The `Pacer` calls it whenever the function's tasks have come to rest.
 """

@@ -3,7 +3,7 @@
 They are stored apart, and the order goes on from that point with what the new code does. So a replay never
 destroys the record, however often it fails or waits before it has passed the former entries.
 
-A recorded call is *early* while entries before its own still miss calls. The missing calls may come after a
+A recorded call is early while entries before its own still miss calls. The missing calls may come after a
 new call, or the deploy may have removed them. A missing call whose outcome was recorded later, such as the
 loser of a race, holds up no earlier entry. The `journal` decides when to stop waiting for them.
 
