@@ -27,7 +27,7 @@ Census = dict[str, dict[str, int]]
 STORE = "store"
 ROUNDS_MIN = 3
 FAILED_SHARE_MAX = 0.1
-"""Things are kept for seconds here. So on a busy machine, a few expire while they are in use."""
+"""Objects are kept for seconds here. So on a busy machine, a few expire while they are in use."""
 MARKERS = f"{KEYS}langgraph-ended/", f"{KEYS}workflow life/"
 """These keys remember a delete for 30 days. So they may rise, but must be gone a year later."""
 TOMBSTONES = f"{KEYS}keys/forgotten/"

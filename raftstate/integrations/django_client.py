@@ -142,8 +142,8 @@ def _url_of(alias: str) -> str:
         options["options"] = f"{options.get('options', '')} -c role={role}"
     options |= {name.lower(): database[name] for name in ("PASSWORD", "PORT") if database[name]}
     user, name = (quote(database[each] or "", safe="") for each in ("USER", "NAME"))
-    place = f"{user}{'@' if user else ''}{quote(database['HOST'], safe=',')}/{name}"
-    return f"postgresql://{place}?{urlencode(options, quote_via=quote)}"
+    address = f"{user}{'@' if user else ''}{quote(database['HOST'], safe=',')}/{name}"
+    return f"postgresql://{address}?{urlencode(options, quote_via=quote)}"
 
 
 def _close_before_drop(creation: Any) -> None:

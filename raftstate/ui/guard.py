@@ -61,8 +61,8 @@ class Fence:
                 headers["Content-Security-Policy"] = _POLICY.format(inline)
                 headers.setdefault("Cache-Control", "no-cache" if "etag" in headers else "no-store")
                 # Starlette adds a missing slash by a whole URL, with the scheme and host behind the proxy.
-                if (place := urlsplit(headers.get("location", ""))).netloc:
-                    headers["Location"] = f"{base_path.get()}{place.path}?{place.query}".removesuffix("?")
+                if (url := urlsplit(headers.get("location", ""))).netloc:
+                    headers["Location"] = f"{base_path.get()}{url.path}?{url.query}".removesuffix("?")
             await send(message)
 
         prefix = Headers(scope=scope).get("x-forwarded-prefix", "").rstrip("/")

@@ -152,8 +152,8 @@ def _load_context(certificate: Path, key: Path, of_cluster: Certificates | None)
 
 def _listen(host: str, port: int) -> socket.socket:
     try:
-        family, *_, place = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-        listener = socket.create_server(place, family=family)
+        family, *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        listener = socket.create_server(address, family=family)
     except OSError as error:
         raise listen_error(join_address(host, port), error, "--host or --port") from None
     # asyncio does this only for sockets that it has made. Without it, each answer waits 40 ms for an ACK.

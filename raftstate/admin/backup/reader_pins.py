@@ -1,7 +1,6 @@
 """The pins by which a restore or `verify` keeps backups from removing the chains that it reads.
 
-A pin is an empty file in the folder `reading`. Its name begins with the time in ms at which the reader
-began.
+A pin is an empty file in the folder `reading`. Its name begins with the time in ms at which the reader began.
 """
 
 from __future__ import annotations

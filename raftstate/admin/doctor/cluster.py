@@ -75,8 +75,8 @@ def diagnose(
                 yield _check_backup(client)
             yield from jobs.diagnose(url, timeout_s, tls)
         return
-    if place := missing_store(url):
-        yield failed("cluster", f"there is no store in {place}", "check the URL and the working directory")
+    if location := missing_store(url):
+        yield failed("cluster", f"there is no store in {location}", "check the URL and the working directory")
         return
     with connect(url, timeout=timeout_s, tls=tls, keys=False) as client:
         if not engine_of(client.endpoints).has("history"):

@@ -1,7 +1,7 @@
 """Reads and parses the file of an import.
 
-The file has a JSON line for each object, such as a conversation, followed by a line for each of its
-parts, such as messages. `lines` has the format.
+The file has a JSON line for each object, such as a conversation, followed by a line for each of its parts,
+such as messages. `lines` has the format.
 
 Every mistake raises `InvalidArgumentError` with the number of its line.
 """

@@ -1,8 +1,8 @@
 """The lines of an export, and what each model must provide.
 
-An object, such as a conversation, takes one line. Its parts, such as messages, follow on lines of their
-own, so no line grows with the object's history. This is a file format: fields are added with a default, and
-never renamed.
+An object, such as a conversation, takes one line. Its parts, such as messages, follow on lines of their own,
+so no line grows with the object's history. This is a file format: fields are added with a default, and never
+renamed.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Runs `raftstate export` and `raftstate import`.
 
-`lines` has the file format. An import
-checks the whole file first, and then writes objects concurrently. Only objects with the same
-`ObjectLine.lane` are written in the order of the file.
+`lines` has the file format. An import checks the whole file first, and then writes objects concurrently. Only
+objects with the same `ObjectLine.lane` are written in the order of the file.
 """
 
 from __future__ import annotations

@@ -278,9 +278,9 @@ def _prepare(
         if is_local and read_toml(config).get("name") != member.name:
             how = f"It shares this machine: in {file}, give it a `data_dir` of its own. Then start it with"
             return _Start(how, f"{program()} serve --config {shlex.quote(str(file))}", certificates)
-        place = config.absolute()
-        how = f"Copy {file} to {host} as {place}, and start it there with"
-        return _Start(how, f"raftstate serve --config {shlex.quote(str(place))}", certificates)
+        path = config.absolute()
+        how = f"Copy {file} to {host} as {path}, and start it there with"
+        return _Start(how, f"raftstate serve --config {shlex.quote(str(path))}", certificates)
     how = f"Copy {out} to {host}, and start it there with" if is_other_machine else "Start it with"
     command = f"{'raftstate' if is_other_machine else program()} serve --data {shlex.quote(str(out))}"
     if has_tls:

@@ -164,8 +164,8 @@ def back(
     """
     with options.client() as client:
         states = _require_status(client, name).states
-        place = int(to) if to is not None and is_number(to) and to not in states else to
-        _print_transition(options, client.agent(name).back(place, id=id, by=by, why=why))
+        target = int(to) if to is not None and is_number(to) and to not in states else to
+        _print_transition(options, client.agent(name).back(target, id=id, by=by, why=why))
 
 
 @app.add("hand-over")

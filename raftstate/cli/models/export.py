@@ -144,7 +144,7 @@ def export(
     damaged: list[str] = []
 
     async def run(write: Callable[[bytes], object]) -> None:
-        place = "its first object"
+        where = "its first object"
         try:
             await check_for_loss(client._async)
         except DataLossError:
@@ -159,18 +159,18 @@ def export(
                     continue
                 if isinstance(line, ObjectLine):
                     counts[line.kind()] += 1
-                    place = f"{line.label}, or at the object after it"
+                    where = f"{line.label}, or at the object after it"
                 write(f"{without_controls(text_of(line))}\n".encode())
                 progress(f"exported {counts.total():,} objects")
         except DataLossError:  # not every message names its object
             advice = (
                 "This damage can't be skipped" if skip_damaged else "--skip-damaged exports what is whole"
             )
-            with _adding_to_errors(f"The export stopped at {place}. {advice}"):
+            with _adding_to_errors(f"The export stopped at {where}. {advice}"):
                 raise
         except RecursionError:
             raise FailedPreconditionError(
-                f"the export stopped at {place}: a value is nested too deeply for this Python; use 3.11 or"
+                f"the export stopped at {where}: a value is nested too deeply for this Python; use 3.11 or"
                 " 3.14, or leave the object out with --model or --name"
             ) from None
         if not (counts or damaged or omitted) and (name or job) is not None:

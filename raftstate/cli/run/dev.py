@@ -54,9 +54,9 @@ def dev(
         etcd_json: Like --etcd, and serve etcd's JSON gateway 400 ports higher.
     """
     _warn_of_ignored_variables()
-    place = TemporaryDirectory(prefix="raftstate-dev-") if data is None else nullcontext(str(data))
+    directory = TemporaryDirectory(prefix="raftstate-dev-") if data is None else nullcontext(str(data))
     try:
-        with interrupted_once(), place as folder:
+        with interrupted_once(), directory as folder:
             cluster = LocalCluster(
                 Path(folder),
                 nodes=nodes,

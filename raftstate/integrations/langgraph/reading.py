@@ -1,7 +1,6 @@
 """Reads threads of LangGraph from a store. `threads` writes them, and `rows` has their format.
 
-A namespace's head is the row with the id of its newest
-checkpoint.
+A namespace's head is the row with the id of its newest checkpoint.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Assigns an owner to a model's rows, so that a client with keys encrypts them under that owner's key.
 
-All rows of an object, such as a workflow or a conversation, have the same owner,
-so a forget removes all of it or none of it. A program that names no owner can therefore learn it from any
-row. Each write compares that row, or checks that the object has no rows yet. So nobody adds a row to another
-owner's object, even in a race.
+All rows of an object, such as a workflow or a conversation, have the same owner, so a forget removes all of
+it or none of it. A program that names no owner can therefore learn it from any row. Each write compares that
+row, or checks that the object has no rows yet. So nobody adds a row to another owner's object, even in a
+race.
 
 An `OwnedStore` stays bound to the first owner's key that it sees, and its writes are refused after a forget.
 Otherwise a worker that is still running would store the forgotten data again from its memory.

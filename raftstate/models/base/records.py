@@ -3,8 +3,8 @@
     (*prefix, "record", id)    a record
     (*prefix, *row, id)        one for each `row` that the model's function `lists` returns for the record
 
-`prefix` is the model's key prefix. The rows of a list are computed from the record, and
-change in the same transaction. So no writer can forget one, and reading a list reads only what it returns.
+`prefix` is the model's key prefix. The rows of a list are computed from the record, and change in the same
+transaction. So no writer can forget one, and reading a list reads only what it returns.
 
 A record can have a deadline, after which no reader sees it. Its rows stay until somebody clears them: the
 model as it works, or `upkeep`.

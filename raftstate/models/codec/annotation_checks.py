@@ -45,8 +45,8 @@ def _check(hint: Any, in_model: bool, where: str, seen: list[tuple[Any, bool]]) 
         if form.fields is not None:
             for key, part in () if is_of_library(form.hint) else form.fields.items():
                 name = form.kind._fields[key] if is_named_tuple(form.kind) else key
-                place = where if form.kind is tuple else f" in the field {name_of(form.hint)}.{name}"
-                _check(part, form.in_model, place, seen)
+                within = where if form.kind is tuple else f" in the field {name_of(form.hint)}.{name}"
+                _check(part, form.in_model, within, seen)
         elif form.stored in ("array", "object"):
             _check(form.item, form.in_model, where, seen)
             _check(form.key, form.in_model, where, seen)

@@ -22,7 +22,7 @@ from raftstate.models.codec.typed import Sketch
 ADVICE = "Convert it to plain data. If the annotation is your own, let it name all types that may occur"
 _LISTS = list, tuple, deque
 _Parts = Iterable[tuple[Any, Any, str]]
-"""Each part, the part that came back for it, and its place."""
+"""Each part, the part that came back for it, and its path."""
 
 
 def compare(value: Any, back: Any, path: str) -> None:
@@ -30,9 +30,9 @@ def compare(value: Any, back: Any, path: str) -> None:
     parts = _parts_to_compare(value, back)
     if parts is None:
         raise UnsupportedError(f"can't save {path}: {_difference(value, back)}")
-    for part, other, place in parts:
+    for part, other, step in parts:
         if type(part) not in DIRECT or type(other) is not type(part) or part != other:
-            compare(part, other, f"{path:.1000}{place}")  # cut, because each level holds one
+            compare(part, other, f"{path:.1000}{step}")  # cut, because each level holds one
 
 
 def _parts_to_compare(value: Any, back: Any) -> _Parts | None:
@@ -64,7 +64,7 @@ def _parts_to_compare(value: Any, back: Any) -> _Parts | None:
     if isinstance(value, _LISTS) and isinstance(back, _LISTS) and len(value) == len(back):
         if is_named_tuple(type(value)) and not isinstance(back, tuple):
             return None
-        return ((part, back[place], f"[{place}]") for place, part in enumerate(value))
+        return ((part, back[step], f"[{step}]") for step, part in enumerate(value))
     is_converted = type(back) not in DIRECT and not isinstance(back, dict | list | tuple) and is_plain(value)
     return () if is_converted or _are_equal(value, back) else None
 

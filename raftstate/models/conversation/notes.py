@@ -185,8 +185,12 @@ class Notes:
 
 def with_text(answer: Part, key: bytes, value: bytes) -> Part | None:
     """Return an unfinished answer with the text in a row; None: that row does not continue it."""
-    place, _, _, kind, question, end = [*unpack(key), None, None, None, None][:6]
-    if (place, kind, question) != (NOTES, "text", name_component(answer.question, "message", _ID_BYTES_MAX)):
+    position, _, _, kind, question, end = [*unpack(key), None, None, None, None][:6]
+    if (position, kind, question) != (
+        NOTES,
+        "text",
+        name_component(answer.question, "message", _ID_BYTES_MAX),
+    ):
         return None
     text = decode_row(value, str, "a part of an answer")
     missing = cast(int, end) - len(answer.text)

@@ -16,9 +16,9 @@
 Each commit compares the head and rewrites it (`writes`). So an owner's commits form a chain, and a
 process that keeps an index learns from one read whether it is up to date (`index`).
 
-On an encrypted store, the owner in the prefix of its keys is a keyed hash,
-which is known only after `find_prefix`. The hash of a fact is keyed with the head's `birth`, so it reveals
-nothing once the owner is forgotten.
+On an encrypted store, the owner in the prefix of its keys is a keyed hash, which is known only after
+`find_prefix`. The hash of a fact is keyed with the head's `birth`, so it reveals nothing once the owner is
+forgotten.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Describes each model except jobs to the tools that work on all models.
 
-An object's *path* is its name as it appears in keys. Its root is the row
-that makes it visible. `model.Model` documents the methods.
+An object's *path* is its name as it appears in keys. Its root is the row that makes it visible. `model.Model`
+documents the methods.
 
 The layout of the rows is documented in each model's own package.
 """

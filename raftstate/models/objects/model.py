@@ -1,8 +1,8 @@
 """The base classes by which each model describes its rows to the tools that work on all models.
 
-An object, such as a job, a conversation or a file, has rows of its own, and
-list rows, which are index rows that can be rebuilt from its own. Most objects have a root, a row without
-which no reader sees them. An object is *whole* if none of its own rows is missing.
+An object, such as a job, a conversation or a file, has rows of its own, and list rows, which are index rows
+that can be rebuilt from its own. Most objects have a root, a row without which no reader sees them. An object
+is *whole* if none of its own rows is missing.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The statistics of a queue. The number of reads is bounded, however many jobs it has.
 
-Each job has one row in the list of its status; see `stored.rows`. So the
-store can count the jobs of a status without sending them. A *span* is a key range, as (start, end).
+Each job has one row in the list of its status; see `stored.rows`. So the store can count the jobs of a status
+without sending them. A *span* is a key range, as (start, end).
 """
 
 from __future__ import annotations

@@ -330,7 +330,7 @@ class AsyncWorkflow(StateCalls):
         their_id = id or await self._open(their_rows.workflow)._id_of(Choice(), timeout)
         theirs = CheckpointRef(their_rows, their_id)
         base = await common_ancestor(ours, theirs, timeout)
-        sides = [await place.rows.load(place.id, timeout) for place in (ours, theirs)]
+        sides = [await each.rows.load(each.id, timeout) for each in (ours, theirs)]
         base_state, our_state, their_state = (state_in(each, self._migrations) for each in (base, *sides))
         set_paths += [path for side in sides for path in saved_sets(side.state)]
         state, undecided = merge(base_state, our_state, their_state, combine, counter_paths, set_paths)

@@ -5,8 +5,8 @@ Instead, the response shows which entry was replaced. If another writer had chan
 deletes that writer's list rows. If the process dies first, readers delete those rows, because they don't
 match the entry.
 
-A role may have the rights to an object, but not to the index. Such a client writes past the index, and
-the checks in `lists` find its objects.
+A role may have the rights to an object, but not to the index. Such a client writes past the index, and the
+checks in `lists` find its objects.
 """
 
 from __future__ import annotations

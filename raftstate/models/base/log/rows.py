@@ -1,7 +1,7 @@
 """`LogHead`, which says where a log's entries are stored; `log` has the key layout.
 
-Each log appends to its own branch. A fork also *reads* (includes) the start of its ancestors' branches.
-Logs that are related by forking form a *family*.
+Each log appends to its own branch. A fork also *reads* (includes) the start of its ancestors' branches. Logs
+that are related by forking form a *family*.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Runs the steps of workflows and jobs.
 
-A step is a named function call whose result is stored. A later run gets the stored result instead of
-calling the function again. An attempt is one call of that function. No attempt begins once the worker's claim
-is known to be lost.
+A later run gets a step's stored result instead of calling its function again. No attempt begins once the
+worker's claim is known to be lost.
 """
 
 from __future__ import annotations

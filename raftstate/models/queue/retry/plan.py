@@ -1,7 +1,6 @@
 """Chooses the calls that `retry(from_step=)` drops, and builds the `RetryPlan`.
 
-Dropping a call deletes its result, so that it runs again.
-A *join* is a wait for children.
+Dropping a call deletes its result, so that it runs again. A *join* is a wait for children.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The reads and writes of a running job. Requests are retried during an outage of the store.
 
-A worker claims a job by writing its record, and the revision of that write is the fencing `token`. The
-job's writes compare it, so they are refused once the job was cancelled or taken from the worker.
+A worker claims a job by writing its record, and the revision of that write is the fencing `token`. The job's
+writes compare it, so they are refused once the job was cancelled or taken from the worker.
 
 Each run of the job's function has a claim of its own.
 

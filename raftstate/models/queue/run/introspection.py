@@ -75,9 +75,9 @@ def awaited_tasks(task: Task) -> list[Task] | None:
 
 def hides_tasks(task: Task) -> bool:
     """Return whether a task awaits tasks that `awaited_tasks` can't list: in `as_completed`, or in anyio."""
-    places = [(frame.f_globals.get("__name__", ""), frame.f_code.co_name) for frame in _frames_of(task)]
-    is_in_group = any(module.startswith("anyio.") and name == "__aexit__" for module, name in places)
-    return is_in_group or ("asyncio.tasks", "_wait_for_one") in places
+    functions = [(frame.f_globals.get("__name__", ""), frame.f_code.co_name) for frame in _frames_of(task)]
+    is_in_group = any(module.startswith("anyio.") and name == "__aexit__" for module, name in functions)
+    return is_in_group or ("asyncio.tasks", "_wait_for_one") in functions
 
 
 def awaits_race(main: object, in_calls: Container[object]) -> bool:

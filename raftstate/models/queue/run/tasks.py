@@ -1,8 +1,8 @@
 """Tracks the tasks and threads in which a job's function makes calls: steps, waits and starts of children.
 
-A job may only park when none of them can make progress. To find that
-out, this module asks `introspection` what each task awaits. That decides how soon a job frees its worker, and
-how the tasks that it leaves behind end. A replay of unchanged code does not depend on it.
+A job may only park when none of them can make progress. To find that out, this module asks `introspection`
+what each task awaits. That decides how soon a job frees its worker, and how the tasks that it leaves behind
+end. A replay of unchanged code does not depend on it.
 """
 
 from __future__ import annotations

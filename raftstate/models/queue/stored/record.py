@@ -344,7 +344,7 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
         return is_same and self.status in ("waiting", "dead")
 
     def as_ready(self) -> JobRecord:
-        """Return a copy of a delayed job that is ready to run. A retry keeps its old place in the queue."""
+        """Return a copy of a delayed job that is ready to run. A retry keeps its position in the queue."""
         due_ms = min(self.due_ms, now_ms())
         queued = self.queued_us if self.tries else due_ms * 1_000
         return replace(self.without_waits(), due_ms=0, was_due_ms=due_ms, queued_us=queued)

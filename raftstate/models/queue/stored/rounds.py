@@ -1,7 +1,7 @@
 """Begins a job's next round, and reads the earlier ones.
 
-A round lasts from the start of a job's function to its `again` or its end. Records and keys count the
-rounds from 0, as `generation`. Users count them from 1.
+A round lasts from the start of a job's function to its `again` or its end. Records and keys count the rounds
+from 0, as `generation`. Users count them from 1.
 """
 
 from __future__ import annotations

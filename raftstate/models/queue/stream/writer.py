@@ -2,9 +2,9 @@
 
 Two things could write an event twice.
 
-**The function runs again.** After a wait or a failure, a new run starts the job's function from the top,
-and it emits its earlier events again. Steps are recognized by their names, but events have none. So each
-event is stored together with a *marker*, which holds its kind and the hash of its data:
+**The function runs again.** After a wait or a failure, a new run starts the job's function from the top, and
+it emits its earlier events again. Steps are recognized by their names, but events have none. So each event is
+stored together with a *marker*, which holds its kind and the hash of its data:
 
     (StepRow.EMITTED, time, token, n)     a `Marker`
 

@@ -1,8 +1,8 @@
 """Refuses a new payment while a workflow has one that this run has not come to.
 
-A payment is a step that has asked for its idempotency key, even if it has then failed. If a run misses
-one, a deploy may have renamed it. But unlike a job, a workflow has no journal, and need not replay from its
-start. So these payments don't count, because unchanged code may miss them, too:
+A step stays a payment even if it has failed after it got its idempotency key. If a run misses one, a deploy
+may have renamed it. But unlike a job, a workflow has no journal, and need not replay from its start. So these
+payments don't count, because unchanged code may miss them, too:
 
 - One that an earlier run has followed by a checkpoint or an event. The program may go on from there.
 - One that ran beside other steps, or outside the task or thread of the claim's block. It may still come.

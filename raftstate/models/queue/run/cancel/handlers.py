@@ -4,8 +4,8 @@ A task can get the cancel in three ways. One of its own calls raises it. Or it a
 it, as in `gather`. Or it was started after the cancel had landed, by a task that has got it; it then counts
 as a part of that task's handler.
 
-A call's lineage is the chain of tasks that leads to it, with the calling task last. A call from a thread
-has none. The package's docstring explains the other terms.
+A call's lineage is the chain of tasks that leads to it, with the calling task last. A call from a thread has
+none. The package's docstring explains the other terms.
 """
 
 from __future__ import annotations

@@ -109,7 +109,7 @@ async def _meet_deploy(run: JobRun, call: Call) -> None:
     if is_known or (is_whole and _runs_in_spared_step(run, call)):
         return
     unreplayed = await unreplayed_calls(run)
-    # An interrupted payment has no place in the order. A listed wait was open beside it, and is not new.
+    # An interrupted payment has no position in the order. A listed wait was open beside it, and is not new.
     is_old_wait = call.kind not in WORK and call.key in call.journal.record.listed
     if is_whole and not unreplayed and not is_old_wait:
         unreplayed = await payments.missed_by(run, call)

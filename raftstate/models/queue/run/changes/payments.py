@@ -3,9 +3,9 @@
 Only its own name finds a payment's result and its key, so a renamed one would be made again. Such a payment
 is missed. `timeline.payments` says which calls are payments; all others are free to change.
 
-A step is refused when it asks for its key, which is before its request. A child or `again` is refused
-before it begins. The run then ends, and `settle` decides: the job is held, or it is replayed once more,
-because another task has got further meanwhile.
+A step is refused when it asks for its key, which is before its request. A child or `again` is refused before
+it begins. The run then ends, and `settle` decides: the job is held, or it is replayed once more, because
+another task has got further meanwhile.
 """
 
 from __future__ import annotations

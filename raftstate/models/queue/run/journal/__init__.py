@@ -3,9 +3,8 @@
 Concurrent tasks may make other calls if their results come in another order, as in a race of two waits. So a
 replay must see the outcomes in the order of the first run. To *deliver* one is to let its caller go on.
 
-A call's outcome is
-stored under the name of its call. The `order` adds an entry for it, which also lists the calls that were
-made since the last entry.
+A call's outcome is stored under the name of its call. The `order` adds an entry for it, which also lists the
+calls that were made since the last entry.
 
 1. One writer commits outcomes together with their entries, and then delivers them in that order.
 2. An entry is delivered when its calls have been made, and the event loop has had some turns since the last

@@ -3,9 +3,9 @@
 They are stored apart, and the order goes on from that point with what the new code does. So a replay never
 destroys the record, however often it fails or waits before it has passed the former entries.
 
-A recorded call is early while entries before its own still miss calls. The missing calls may come after a
-new call, or the deploy may have removed them. A missing call whose outcome was recorded later, such as the
-loser of a race, holds up no earlier entry. The `journal` decides when to stop waiting for them.
+A recorded call is early while entries before its own still miss calls. The missing calls may come after a new
+call, or the deploy may have removed them. A missing call whose outcome was recorded later, such as the loser
+of a race, holds up no earlier entry. The `journal` decides when to stop waiting for them.
 
 An example: the first run made "a" and "b". A deploy removes "a", and adds "x" before "b".
 
