@@ -114,7 +114,7 @@ class Connection:
         try:
             if self._db is not None and self._db.in_transaction:
                 self._db.execute("rollback")
-            # A commit may have made a checkpoint, which needs a new stamp.
+            # A commit may have made a checkpoint, which needs a new sample.
             if self._writes and not error and self.pin and self.pin.overwrites.is_overwritten(shares=True):
                 raise IndefiniteError(overwritten(self.path))
             if not self._stays_open:

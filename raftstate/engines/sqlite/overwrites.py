@@ -1,7 +1,7 @@
 """Notices that a file in use was overwritten in place, as by `cp`. SQLite would mix it with the old WAL.
 
 While a file is in use, only a checkpoint changes it, and each checkpoint changes the *phase* in the WAL's
-index. So a file that has changed within one phase was overwritten. A *stamp* says what the file was like in a
+index. So a file that has changed within one phase was overwritten. A *sample* says what the file was like in a
 phase. Writers keep the newest in the `-lock` file, because other processes may have slept through the last
 checkpoint. The offsets are from SQLite's pages "Database File Format" and "WAL-mode File Format".
 """
@@ -21,9 +21,9 @@ from raftstate.engines.sqlite.schema import PAGE_BYTES
 
 _INDEX = struct.Struct("=16xI12xQ56xI28xI")
 """The number of frames, the WAL's salt, and how many frames checkpoints have copied and begun to copy."""
-_STAMP = struct.Struct("=QqqQ")
+_SAMPLE = struct.Struct("=QqqQ")
 _OVERWRITTEN = -1
-"""In a stamp's `copied`: tells other processes that the file was overwritten."""
+"""In a sample's `copied`: tells other processes that the file was overwritten."""
 _ROOT_PAGES = 10
 _DEPTH_MAX = 8
 _INTERIOR_PAGES = b"\x02", b"\x05"
@@ -32,7 +32,7 @@ _INTERIOR_PAGES = b"\x02", b"\x05"
 log = get_logger("raftstate.client")
 
 
-class _Stamp(NamedTuple):
+class _Sample(NamedTuple):
     """The file's modification time and hash in a phase, which is `salt` and `copied`.
 
     `salt` is 0 until the first write to a WAL, so that phase can occur more than once.
@@ -43,7 +43,7 @@ class _Stamp(NamedTuple):
     mtime_ns: int
     digest: int
 
-    def contradicts(self, other: _Stamp | None) -> bool:
+    def contradicts(self, other: _Sample | None) -> bool:
         """Return whether the file has changed within one phase.
 
         Time and hash must both differ: `touch` changes only the time, and a failing disk only the content.
@@ -65,23 +65,23 @@ class OverwriteCheck:
         self._mutex = threading.Lock()
         self._seen_file: object = None
         self._seen_phase: object = None
-        self._stamp: _Stamp | None = None
-        self._shared: _Stamp | None = None
+        self._sample: _Sample | None = None
+        self._shared: _Sample | None = None
         self._is_overwritten = False
 
     def is_overwritten(self, *, shares: bool = False) -> bool:
-        """Check the file. `shares`: also save the stamp for other processes; that needs the writers' lock."""
+        """Check the file. `shares`: also save the sample for other processes; that needs the writers' lock."""
         with self._mutex:
             try:
                 found = os.fstat(self.database)
                 is_changed = (found.st_mtime_ns, found.st_size) != self._seen_file
-                needs_stamp = is_changed or (shares and self._phase() != self._seen_phase)
-                if needs_stamp and not self._is_overwritten:
+                needs_sample = is_changed or (shares and self._phase() != self._seen_phase)
+                if needs_sample and not self._is_overwritten:
                     self._compare(found)
-                if shares and self._stamp is not self._shared and self._stamp and not self._is_overwritten:
-                    self._share(self._stamp)
+                if shares and self._sample is not self._shared and self._sample and not self._is_overwritten:
+                    self._share(self._sample)
             except OSError as error:  # this also runs after a commit, which a full disk must not fail
-                log.debug("the file's stamp is not up to date", reason=str(error))
+                log.debug("the file's sample is not up to date", reason=str(error))
             return self._is_overwritten
 
     def is_known_intact(self) -> bool:
@@ -99,22 +99,22 @@ class OverwriteCheck:
         return salt, copied if begun == copied <= frames else None
 
     def _compare(self, found: os.stat_result) -> None:
-        """Stamp the file, and compare that with this process's last stamp and with the shared one."""
+        """Sample the file, and compare that with this process's last sample and with the shared one."""
         salt, copied = self._phase()
         shared = self._read_shared()
         self.is_blind = copied is None
         self._is_overwritten = shared is not None and (shared.salt, shared.copied) == (salt, _OVERWRITTEN)
         if copied is not None and not self._is_overwritten:
-            stamp = _Stamp(salt, copied, found.st_mtime_ns, self._digest())
+            sample = _Sample(salt, copied, found.st_mtime_ns, self._digest())
             if self._phase() != (salt, copied):  # a checkpoint has run meanwhile
                 return
-            later = stamp._replace(mtime_ns=os.fstat(self.database).st_mtime_ns)
-            self._is_overwritten = later.contradicts(self._stamp) or later.contradicts(shared)
-            if later != stamp and not self._is_overwritten:  # its time and hash may not belong together
+            later = sample._replace(mtime_ns=os.fstat(self.database).st_mtime_ns)
+            self._is_overwritten = later.contradicts(self._sample) or later.contradicts(shared)
+            if later != sample and not self._is_overwritten:  # its time and hash may not belong together
                 return
-            self._stamp = stamp
+            self._sample = sample
             if self._is_overwritten:  # programs that start later must not use this WAL, either
-                self._share(stamp._replace(copied=_OVERWRITTEN))
+                self._share(sample._replace(copied=_OVERWRITTEN))
         self._seen_file = (found.st_mtime_ns, found.st_size)
         self._seen_phase = (salt, copied)
 
@@ -134,17 +134,17 @@ class OverwriteCheck:
                 number = int.from_bytes(page[8:12])
         return digest.intdigest()
 
-    def _read_shared(self) -> _Stamp | None:
-        """Return the stamp in the `-lock` file; None: it is missing, half written, or has the salt 0."""
+    def _read_shared(self) -> _Sample | None:
+        """Return the sample in the `-lock` file; None: it is missing, half written, or has the salt 0."""
         with suppress(FileNotFoundError), open(self._lock_path, "rb") as file:
-            packed = file.read(_STAMP.size)
+            packed = file.read(_SAMPLE.size)
             checksum = file.read()
-            if xxh3_64_digest(packed) == checksum and _STAMP.unpack(packed)[0]:
-                return _Stamp(*_STAMP.unpack(packed))
+            if xxh3_64_digest(packed) == checksum and _SAMPLE.unpack(packed)[0]:
+                return _Sample(*_SAMPLE.unpack(packed))
         return None
 
-    def _share(self, stamp: _Stamp) -> None:
-        packed = _STAMP.pack(*stamp)
+    def _share(self, sample: _Sample) -> None:
+        packed = _SAMPLE.pack(*sample)
         with open(self._lock_path, "r+b") as file:
             file.write(packed + xxh3_64_digest(packed))
-        self._shared = stamp
+        self._shared = sample
