@@ -20,6 +20,8 @@ WORKERS := -n 4 --dist loadfile --no-loadscope-reorder
 PYTEST := $(PY) -m pytest -q $(WORKERS)
 marked = -m '$(if $(1),$(1) and )not prove$(if $(ONLY), and ($(ONLY)))'
 QUICK := not gate and not slow
+# These tests seldom wait, and each worker collects all of them.
+QUICK_TESTS = $(PYTEST) -n 3 $(call marked,$(QUICK))
 GENERATE_DOCS := $(PY) -m tools.docs.generate
 
 .DEFAULT_GOAL := help
@@ -48,9 +50,8 @@ clean:  ## [Start] Remove .venv and everything generated that is not tracked.
 	@rm -rf $(VENV) out/venvs build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-# These tests seldom wait, and each worker collects all of them.
-test: $(VENV)/.dev  ## [Change] Run the quick tests of every feature.
-	@$(PYTEST) -n 3 $(call marked,$(QUICK)) $(ARGS)
+test: $(VENV)/.dev  ## [Change] Run each quick test of every feature, with a fixed sample of its cases (under five minutes).
+	@$(QUICK_TESTS) --one-in 4 --cover function $(ARGS)
 
 fix: $(VENV)/.dev  ## [Change] Format, and mend what the linter can.
 	@$(BIN)/ruff check --fix .
@@ -100,6 +101,7 @@ ifneq ($(shell $(PY) -VV 2>/dev/null),$(shell "$(PYTHON)" -VV 2>/dev/null))
 endif
 endif
 
+# The pip that comes with Python 3.11 takes twice as long.
 $(VENV)/.python:
 	@python=$$($(FIND_PYTHON)); \
 	if [ -z "$$python" ]; then \
@@ -107,7 +109,9 @@ $(VENV)/.python:
 	  echo "Install one and run make again, for example: apt-get install python3 python3-venv   (macOS: brew install python@3.13)"; \
 	  exit 1; fi; \
 	echo "creating $(VENV) with $$python ($$("$$python" -V 2>&1))"; \
-	rm -rf $(VENV) && "$$python" -m venv $(VENV) && touch $@
+	rm -rf $(VENV) && "$$python" -m venv $(VENV)
+	@$(PY) -m pip install $(PIP_FLAGS) -c constraints.txt --upgrade pip
+	@touch $@
 
 $(VENV)/.run: $(VENV)/.python pyproject.toml constraints.txt
 	@echo "installing raftstate into $(VENV)"
@@ -116,17 +120,16 @@ $(VENV)/.run: $(VENV)/.python pyproject.toml constraints.txt
 
 # pytest compiles the tests in its own way, which takes longer than many of them. Without this, each of its workers
 # would do so at the first run.
-$(VENV)/.dev: $(VENV)/.run
-	@echo "installing what the tests and checks need"
+$(VENV)/.dev: $(VENV)/.python pyproject.toml constraints.txt
+	@echo "installing raftstate, and what the tests and checks need"
 	@$(INSTALL_TOOLS) -e '.[dev]'
 	@echo "compiling the tests"
 	@for part in 'tests/[a-p]*/' 'tests/[q-z]*/'; do $(PY) -m pytest -qq --collect-only $$part >/dev/null & done; wait
-	@touch $@
+	@touch $(VENV)/.run $@
 
-# An older pip would install pysyncobj without the checksums of its files, which a test compares.
 $(VENV)/.all-tests $(VENV)/.peers: $(VENV)/.%: $(VENV)/.dev
 	@echo "installing the extra $*"
-	@$(INSTALL_TOOLS) --use-pep517 -e '.[$*]'
+	@$(INSTALL_TOOLS) -e '.[$*]'
 	@touch $@
 
 $(VENV)/.tour $(VENV)/.site $(VENV)/.release: $(VENV)/.%: $(VENV)/.run

@@ -103,7 +103,7 @@ STAGES: list[list[Step]] = [
             obstacle="" if sys.version_info < (3, 12) else "it needs Python 3.11",
         ),
     ],
-    [Step("test", f"{MAKE} test ONLY='{OTHERS}' ARGS='{KEPT}'")],
+    [Step("test", f"{MAKE} test ONLY='{OTHERS}' ARGS='{KEPT} --one-in 1'")],
     [Step("gate", f"{PYTEST} -n 4 {BY_FILE} -m '{GATE}' --one-in 8 --cover function {KEEP}")],
     [Step("slow", f"{PYTEST} -n 3 {BY_FILE} -m '{SLOW}' {A_THIRD} {' '.join(MORE_SLOW)}")],
     # These have few workers of pytest, because each worker would collect all tests.

@@ -45,7 +45,8 @@ verify-docs:
 check.explore: $(VENV)/.dev  ## A short exploration of the Raft core.
 	@$(PY) -m chaos explore --quick
 
-check.test: test  ## The quick tests.
+check.test: $(VENV)/.dev  ## The quick tests, with all their cases.
+	@$(QUICK_TESTS) $(ARGS)
 
 check.changed: $(VENV)/.dev  ## A case of each slower test in the folders that differ from the upstream branch, or from BASE=COMMIT.
 	@$(PY) -m tests.changes $(if $(BASE),--base '$(BASE)') -q $(WORKERS)
@@ -104,7 +105,7 @@ test-all.windows: $(VENV)/.dev  ## Only if named: the client, the command and th
 NEWEST := out/venvs/newest-releases
 test-all.newest:  ## Only if named: the tests of the integrations with the newest release of each package, not the pinned one.
 	@rm -rf $(NEWEST) && $(MAKE) --no-print-directory VENV=$(NEWEST) $(NEWEST)/.python
-	@$(NEWEST)/bin/python -m pip install $(PIP_FLAGS) --no-compile --use-pep517 -e '.[all-tests]'
+	@$(NEWEST)/bin/python -m pip install $(PIP_FLAGS) --no-compile -e '.[all-tests]'
 	@echo "these differ from constraints.txt:"
 	@$(NEWEST)/bin/python -m pip freeze --exclude-editable | grep -vixFf constraints.txt | sed 's/^/  /'
 	@$(NEWEST)/bin/python -m pytest -q $(WORKERS) $(call marked,not slow) tests/integrations $(ARGS)

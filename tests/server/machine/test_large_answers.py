@@ -233,6 +233,7 @@ def random_commands(random, revision):
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.gate
 def test_a_proven_estimate_and_the_later_writes_bound_the_real_answer(seed):
     """The later writes are those that a follower has not applied, and the batch's own."""
     random, proven = Random(seed), Counter()

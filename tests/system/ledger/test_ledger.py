@@ -33,6 +33,7 @@ def assert_none_is_wrong(cases: list[Case]) -> None:
 
 
 @pytest.mark.sqlite
+@pytest.mark.gate
 def test_a_case_of_each_shape_edit_and_fault_keeps_the_books_right() -> None:
     assert_none_is_wrong(quick_cases(all_cases()))
 

@@ -104,6 +104,7 @@ def test_it_hands_over_takes_nobody_new_and_forwards_until_a_second_signal(clust
 
 
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.gate
 def test_it_ends_when_the_others_are_no_majority(cluster, leader, holders, how):
     other = next(node for node in cluster.nodes if node.name != leader.name)
     begin_drain(leader, holders)
@@ -126,6 +127,7 @@ def test_the_python_client_keeps_its_lock_and_its_watch(cluster, leader):
 
 
 @pytest.mark.parametrize("pause_s", [0.01])
+@pytest.mark.gate
 def test_a_waiter_of_an_etcd_lock_keeps_its_place_and_gets_an_unknown_outcome(cluster, leader, holders):
     with (
         grpc.insecure_channel(leader.endpoint, [("grpc.enable_http_proxy", 0)]) as channel,

@@ -151,6 +151,7 @@ def test_clients_that_have_left_and_peers_do_not_count(tmp_path):
         until(lambda: all(not node.error and node.clients <= 3 for node in store.status()))
 
 
+@pytest.mark.gate
 async def test_reads_wait_for_a_reader_slot(tmp_path, monkeypatch):
     monkeypatch.setattr("raftstate.server.node.readers.OPEN_READS_MAX", 1)
     async with raftstate.connect_async(f"embedded:{tmp_path}", timeout=30) as store:

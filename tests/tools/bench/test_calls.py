@@ -106,6 +106,7 @@ def test_the_count_has_all_work_of_each_node(case, tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.timeout(200)
+@pytest.mark.gate
 def test_the_calls_in_the_port_are_the_called_nodes_in_its_port_and_in_libraries():
     counted, printed = count("--cases", "secure-own-get")
     its = counted["secure-own-get"]
