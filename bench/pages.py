@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from socket import SHUT_RDWR, create_connection
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from rich.box import SIMPLE_HEAD
@@ -30,7 +30,9 @@ from bench.output import progress
 from bench.processes import cpu_seconds
 from raftstate import Client, connect
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster
-from tests.ui.serving import Server, serving
+
+if TYPE_CHECKING:
+    from tests.ui.serving import Server
 
 HELP = "measure how long the pages of `raftstate ui` take, and what an open page costs a node"
 LARGE = {
@@ -55,7 +57,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> dict[str, Any]:
     """Measure, and return the figures."""
-    from tests.ui import large, shop  # it needs the extra `ui`, which the other measurements do without
+    # These need the extra `ui`, which the other measurements do without.
+    from tests.ui import large, shop
+    from tests.ui.serving import serving
 
     # The scrub comes and goes with some percent of a core, which would hide what is measured.
     command = ("env", "RAFTSTATE_SCRUB_RATE_BYTES_PER_S=0", *SERVE_COMMAND)

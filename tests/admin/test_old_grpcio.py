@@ -23,6 +23,8 @@ def test_doctor_warns(monkeypatch, version, warns):
 
 @pytest.mark.parametrize("version", ["1.66.2", "1.85.1"])
 def test_a_node_with_a_port_warns(tmp_path, monkeypatch, caplog, version):
+    for module in ("grpc_health.v1.health", "grpc_reflection.v1alpha.reflection"):
+        importlib.import_module(module)  # now, because they refuse an older grpcio when they load
     monkeypatch.setattr(grpc, "__version__", version)
     with raftstate.connect(f"embedded:{tmp_path}?listen=127.0.0.1:{free_ports(1)[0]}") as store:
         store.put("k", b"")

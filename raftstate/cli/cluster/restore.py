@@ -134,7 +134,7 @@ def restore(
         folder: An empty directory for the new node.
         revision: Restore as of this revision.
         time: Restore as of this time, such as 2026-05-01T12:30Z. Without a time zone, it is local time.
-        port: The new node's port.
+        port: The new node's port. Its port for peers is 100 higher.
         node: A node of the new cluster, and where clients will reach it. Repeat this for each node. With
             several, each gets a folder in DIR: the first one has the data, and the others join it.
         into: Copy keys into the running store at this URL, instead of making a new cluster.
@@ -373,7 +373,8 @@ def _report_endings(jobs: int, sessions: int) -> None:
     if jobs:
         tell(
             f"{counted(jobs, 'job')} came back dead, so that no finished work is repeated. Each has the"
-            f" reason as its error. Check them, then:  {program()} queue retry"
+            " reason as its error. Check them, then run on the restored store:"
+            f"  {program()} queue retry QUEUE ID --url URL"
         )
     if sessions:
         tell(f"left out {counted(sessions, 'web session')}, because of a later logout or change")

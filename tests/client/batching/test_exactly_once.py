@@ -9,6 +9,7 @@ import pytest
 
 import raftstate
 from raftstate.client.batching import pipeline
+from raftstate.client.connection import known_nodes
 from raftstate.client.connection.channels import Channels
 from raftstate.client.connection.leader import LeaderTracker
 from raftstate.errors import (
@@ -252,6 +253,16 @@ async def test_nothing_is_sent_to_a_cluster_without_a_leader(
     with pytest.raises(NoLeaderError, match="knows no leader, term 1"):
         await store.put("k", b"1", timeout=1)
     assert cluster.batches == []
+
+
+async def test_nodes_that_have_answered_come_with_no_command_that_starts_them(
+    cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(known_nodes, "URL_DEFAULT", f"raftstate://{','.join(store.endpoints)}")
+    cluster.leader = None
+    with pytest.raises(NoLeaderError, match="knows no leader") as raised:
+        await store.put("k", b"1", timeout=1)
+    assert "`raftstate dev`" not in raised.value.message
 
 
 def test_only_the_default_addresses_come_with_the_command_that_starts_them() -> None:

@@ -13,9 +13,12 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from importlib import metadata
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 from cluster.__main__ import FOLDER
 from cluster.docker import left_behind
@@ -81,6 +84,29 @@ def test_an_output_may_differ_in_its_figures_but_not_in_what_it_shows(
 ) -> None:
     assert shows(right, page)
     assert not shows(wrong, page)
+
+
+def needed_by(requirement: Requirement) -> set[str]:
+    """Return the names of a distribution and of all that it needs."""
+    needs = map(Requirement, metadata.requires(requirement.name) or ())
+    extras = [{"extra": extra} for extra in ("", *requirement.extras)]
+    wanted = (each for each in needs if not each.marker or any(map(each.marker.evaluate, extras)))
+    return {canonicalize_name(requirement.name)}.union(*map(needed_by, wanted))
+
+
+@pytest.mark.gate
+def test_the_programs_of_the_tour_load_only_what_its_extra_installs() -> None:
+    installed = needed_by(Requirement("raftstate[tour]"))
+    absent = [
+        module
+        for module, owners in metadata.packages_distributions().items()
+        if installed.isdisjoint(map(canonicalize_name, owners))
+    ]
+    assert "starlette" in absent
+    code = f"import sys; sys.modules |= dict.fromkeys({absent}); "
+    code += "import bench.__main__, chaos.__main__, cluster.__main__"
+    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, "")
 
 
 def follow(shell: Shell, steps: list[tuple[str, str]]) -> None:
