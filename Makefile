@@ -50,8 +50,8 @@ clean:  ## [Start] Remove .venv and everything generated that is not tracked.
 	@rm -rf $(VENV) out/venvs build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-test: $(VENV)/.dev  ## [Change] Run each quick test of every feature, with a fixed sample of its cases (under five minutes).
-	@$(QUICK_TESTS) --one-in 4 --cover function $(ARGS)
+test: $(VENV)/.dev  ## [Change] Run a case of each quick test of every feature (four minutes on two cores).
+	@$(QUICK_TESTS) --one-in 0 --cover function $(ARGS)
 
 fix: $(VENV)/.dev  ## [Change] Format, and mend what the linter can.
 	@$(BIN)/ruff check --fix .

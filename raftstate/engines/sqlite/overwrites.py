@@ -1,8 +1,8 @@
 """Notices that a file in use was overwritten in place, as by `cp`. SQLite would mix it with the old WAL.
 
 While a file is in use, only a checkpoint changes it, and each checkpoint changes the *phase* in the WAL's
-index. So a file that has changed within one phase was overwritten. A *sample* says what the file was like in a
-phase. Writers keep the newest in the `-lock` file, because other processes may have slept through the last
+index. So a file that has changed within one phase was overwritten. A *sample* says what the file was like in
+a phase. Writers keep the newest in the `-lock` file, because other processes may have slept through the last
 checkpoint. The offsets are from SQLite's pages "Database File Format" and "WAL-mode File Format".
 """
 
@@ -70,7 +70,7 @@ class OverwriteCheck:
         self._is_overwritten = False
 
     def is_overwritten(self, *, shares: bool = False) -> bool:
-        """Check the file. `shares`: also save the sample for other processes; that needs the writers' lock."""
+        """Check the file. `shares`: also save the sample for other processes, under the writers' lock."""
         with self._mutex:
             try:
                 found = os.fstat(self.database)
