@@ -4,13 +4,13 @@
 PARTS := $(shell awk -F ':' '/^[a-z-]+\.[a-z-]+:/ { print $$1 }' tools/parts.mk)
 .PHONY: $(PARTS)
 LIST_PARTS = awk -F ':.*\#\# ' '/^$@\./ && NF == 2 { sub(/^$@\./, ""); printf "  %-14s%s\n", $$1, $$2 }' tools/parts.mk
-UNKNOWN_PARTS = $(filter-out $(patsubst $@.%,%,$(filter $@.%,$(PARTS))),$(PART))
+UNKNOWN_PARTS = $(filter-out $(patsubst $@.%,%,$(filter $@.%,$(PARTS))),$(or $(PART),''))
 # A part that fails does not stop the others.
 RUN_PARTS = $(if $(filter list,$(PART)),$(LIST_PARTS),$(if $(UNKNOWN_PARTS), \
 	echo "$@ has no part $(UNKNOWN_PARTS). It has:"; $(LIST_PARTS); exit 2, \
 	$(MAKE) --no-print-directory --keep-going $(addprefix $@.,$(PART))))
 
-MINUTES = 60
+MINUTES ?= 60
 
 # ---- setup
 
@@ -54,7 +54,7 @@ check.changed: $(VENV)/.dev  ## A case of each slower test in the folders that d
 check.repeat: $(VENV)/.all-tests  ## Only if named: new and changed tests, or TESTS="path::name ...", TIMES (20) times on busy cores.
 	@$(PY) -m tests.repeat $(if $(BASE),--base '$(BASE)') $(if $(TIMES),--times $(TIMES)) $(foreach test,$(TESTS),'$(test)')
 
-# ---- test-all. The first four parts have each test once.
+# ---- test-all. The first four parts have each test once. After parts for pytest, `integrations` gets no ARGS.
 
 test-all.quick: $(VENV)/.all-tests  ## The quick tests, with all frameworks.
 	@$(PYTEST) --strict-skips $(call marked,$(QUICK) and not postgres) $(ARGS)
@@ -74,7 +74,7 @@ test-all.keys: $(VENV)/.all-tests  ## The tests of models and integrations again
 	@$(PYTEST) --strict-skips $(call marked) --with-keys tests/models tests/system/twins tests/integrations $(ARGS)
 
 test-all.integrations: $(VENV)/.dev  ## The frameworks' own suites on three nodes. ARGS names one, or --postgres or --sqlite.
-	@$(PY) -m tests.integrations $(ARGS)
+	@$(PY) -m tests.integrations $(if $(filter integrations,$(firstword $(PART))),$(ARGS))
 
 test-all.models: $(VENV)/.dev  ## Only if named: the tests of models and engines, without frameworks.
 	@$(PYTEST) $(call marked,not slow) tests/models tests/engines $(ARGS)

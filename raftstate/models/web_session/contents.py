@@ -79,6 +79,13 @@ class Write(NamedTuple):
         merged = _add(start, ours, other) if is_number(ours) else _merge(start, ours, other, self.sums or {})
         return codec.encode(merged, "session")
 
+    def may_follow(self, earlier: Write) -> bool:
+        """Return whether the result is the same with and without an earlier write. For a sum, it isn't."""
+        after = self.apply_to(earlier.raw)
+        if after is None or self.raw is None:
+            return after == self.raw
+        return same(codec.decode(after), codec.decode(self.raw))
+
 
 def _merge(start: Any, ours: Any, theirs: Any, sums: Sums) -> Any:
     """Apply our change to their value. What they have deleted does not come back."""

@@ -94,8 +94,8 @@ class SessionRequest:
         """The handle of the session before a logout or another owner's login. The next save ends it."""
         self._overdue = ""
         """The handle of the visitor's session, if it has ended by this clock. It may be valid elsewhere."""
-        self._unconfirmed: set[str] = set()
-        """The keys of a save whose outcome is unknown. A second merge would add its items again."""
+        self._unconfirmed: list[tuple[str, Write]] = []
+        """The writes of saves whose outcome is unknown, until a save succeeds."""
 
     async def load(self, contents: Contents) -> None:
         """Read the session. If it is unknown or has ended, begin a new one."""
@@ -112,7 +112,7 @@ class SessionRequest:
         """Use a session that was read. Raises FailedPreconditionError if a later program has saved it."""
         contents._fill(self._migrate_values(found))
         self.record, self._seen = found
-        self._unconfirmed = set()
+        self._unconfirmed = []
         self._blocked_keys = None
         self.handle = found.record.id
         self.owner = found.record.owner
@@ -129,7 +129,7 @@ class SessionRequest:
         self.secret = random_token(SECRET_LENGTH)
         self.record = None
         self._seen = {}
-        self._unconfirmed = set()
+        self._unconfirmed = []
         self.has_new_secret = False
         self._blocked_keys = None
 
@@ -190,7 +190,7 @@ class SessionRequest:
 
     def is_unchanged(self, contents: Contents) -> bool:
         """Return whether the session is stored, and this request has no values to write."""
-        return self.record is not None and not contents._writes()
+        return self.record is not None and not self._unconfirmed and not contents._writes()
 
     async def save(self, contents: Contents, *, even_empty: bool = False) -> bool:
         """Write what has changed. Return False, and write nothing, if the session has ended meanwhile."""
@@ -198,7 +198,7 @@ class SessionRequest:
         await self.finish_logout()
         handle = self.handle
         writes = contents._writes()
-        if any(writes[name].start is not None for name in self._unconfirmed & writes.keys()):
+        if not all(name in writes and writes[name].may_follow(it) for name, it in self._unconfirmed):
             raise FailedPreconditionError(
                 "an earlier save of this session may have been done, though it failed; open the session again"
             )
@@ -214,6 +214,7 @@ class SessionRequest:
         with Turn(self.rows.store, self.rows.timeout) as turn:
             is_written = await self._write(writes, contents._saved, turn)
         if is_written:
+            self._unconfirmed = []
             contents._note_saved(writes)
             return True
         if not await self._has_lost_a_race_for_the_id():
@@ -278,7 +279,7 @@ class SessionRequest:
                 return False  # its owner was forgotten
             except (RaftstateError, asyncio.CancelledError) as error:
                 if old is not None and not (isinstance(error, RaftstateError) and error.definite):
-                    self._unconfirmed |= writes.keys()
+                    self._unconfirmed += writes.items()
                 raise
             if self.handle != handle:
                 return False  # another task of this request has logged out

@@ -136,7 +136,8 @@ class AsyncWebSession(_Session):
 
         Raises:
             InvalidArgumentError: a value can't be stored, or too much has changed for one transaction.
-            FailedPreconditionError: a program with more migrations has saved the session.
+            FailedPreconditionError: a program with more migrations has saved the session; or the result would
+                depend on an earlier save whose outcome is unknown.
             RaftstateError: otherwise as `AsyncClient.put`.
         """
         return await self._request.save(self)

@@ -7,7 +7,6 @@ import copy
 import json
 import pickle
 from collections.abc import Callable
-from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
 
@@ -197,28 +196,38 @@ async def test_a_new_session_whose_answer_was_lost_is_not_saved_twice(in_memory:
 
 
 @pytest.mark.parametrize(
-    ("change", "saves_again", "after"),
+    ("change", "then", "is_refused", "after"),
     [
-        ("s['cart'].append('book')", False, {"cart": ["book"], "n": 1}),
-        ("s['n'] += 1", False, {"cart": [], "n": 2}),
-        ("s['n'] = 7", True, {"cart": [], "n": 7}),
+        ("s['cart'].append('book')", "", True, {"cart": ["book"]}),
+        ("s['cart'].append('book')", "s['cart'].clear()", True, {"cart": ["book"]}),
+        ("s['n'] += 1", "", True, {"n": 2}),
+        ("s['n'] = 7", "s['n'] = 1", True, {"n": 7}),
+        ("s['n'] = 7", "", False, {"n": 7}),
+        ("s['n'] += 1", "s['n'] = 5", False, {"n": 5}),
+        ("s['step'] = 0", "", False, {"step": 0}),
+        ("s.setdefault('tags', [])", "", False, {"tags": []}),
+        ("s['prefs']['theme'] = 'dark'", "", False, {"prefs": {"theme": "dark"}}),
     ],
 )
-async def test_a_merge_whose_answer_was_lost_is_not_made_twice(
-    in_memory: Store, change: str, saves_again: bool, after: dict[str, Any]
+async def test_after_a_lost_answer_a_save_is_refused_if_its_result_depends_on_that(
+    in_memory: Store, change: str, then: str, is_refused: bool, after: dict[str, Any]
 ) -> None:
-    first = await opened(in_memory, None)
-    first.update(cart=[], n=1)
-    await first.save()
-    session = await opened(in_memory, first.id)
+    before = {"cart": [], "n": 1, "prefs": {"theme": "light"}}
+    session = await opened(in_memory, await stored(in_memory, before))
     exec(change, {"s": session})
     in_memory.lose_answer = True
     with pytest.raises(IndefiniteError):
         await session.save()
-    refused = pytest.raises(FailedPreconditionError, match="open the session again")
-    with nullcontext() if saves_again else refused:
-        await session.save()
-    assert await opened(in_memory, session.id) == after
+    exec(then, {"s": session})
+    if is_refused:
+        with pytest.raises(FailedPreconditionError, match="open the session again"):
+            await session.save()
+    else:
+        assert await session.save()
+        session["n"] += 10
+        assert await session.save()
+        after = after | {"n": after.get("n", 1) + 10}
+    assert await opened(in_memory, session.id) == before | after
 
 
 # ---- merges
