@@ -18,6 +18,7 @@ pytest.importorskip("agents", reason="pip install '.[openai-agents]'")
 import agents
 from agents import Agent, ModelSettings, RunConfig, RunContextWrapper, Runner, function_tool, handoff
 from agents.mcp import MCPServer
+from agents.skills import ScriptRuntime
 from agents.testing import ScriptedModel
 from mcp import types as mcp_types
 from openai.types.responses.response_output_item import McpApprovalRequest
@@ -396,6 +397,10 @@ async def test_a_guardrail_runs_in_each_replay_and_its_tripwire_fails_the_job(as
         ({"handoffs": [agents.Handoff("route", "", {}, print, "b")]}, {}, "the handoff 'route'"),
         ({}, {"session": object()}, "takes no session"),
         ({}, {"conversation_id": "c"}, "takes no conversation_id"),
+        ({}, {"run_config": RunConfig(input_queue=agents.RunInputQueue())}, "takes no input_queue"),
+        ({}, {"run_config": {"input_queue": agents.RunInputQueue()}}, "takes no input_queue"),
+        ({"tools": [agents.lazy(lambda: agents.ShellTool(executor=print))]}, {}, "the ShellTool 'shell'"),
+        ({"handoffs": [agents.Handoff("to", "", {}, print, "b", target_agents=[Agent("b")])]}, {}, "'to'"),
         ({}, {"previous_response_id": "r"}, "no other history"),
     ],
 )
@@ -404,6 +409,75 @@ async def test_what_can_not_be_durable_is_refused_before_any_effect(async_store,
     job = await work(async_store, job_of(Agent("a", model=script, **fields), chat=True, **options))
     assert named in job.error
     assert (script.calls, await async_store.conversation("chat").length()) == ((), 0)
+
+
+# ---- lazy fields and skills
+
+
+@pytest.mark.parametrize("role", ["first", "target", "target of handoff()", "tool"])
+async def test_the_lazy_tools_of_an_agent_are_steps(async_store, role):
+    effects, script = Counter(), desk_script()
+    tools = desk(effects, None).tools
+    agent = Agent("desk", model=script, tools=[agents.lazy(lambda: tools)])
+    if role == "tool":
+        outer = Script([("ask", '{"input": "?"}', "o")], ["Done."])
+        agent = Agent("a", model=outer, tools=[agent.as_tool("ask", "")])
+    elif role != "first":
+        target = agent if role == "target" else handoff(agent)
+        agent = Agent("a", model=Script([("transfer_to_desk", "{}", "h")]), handoffs=[target])
+    job = await work(async_store, reply := job_of(agent))
+    assert job.error is None
+    await job.send(job.waiting_for[0].topic, True)
+    await work(async_store, reply, job)
+    assert (await job.result(0), effects) == ("Done.", Counter(mail=1, credit=1))
+    assert script.told[-2:] == ["sent", "credited 5"]
+
+
+async def test_an_agent_with_lazy_instructions_can_be_cloned_after_a_run(async_store):
+    script = Script(["Hi."])
+    agent = Agent("a", model=script, instructions=agents.lazy(lambda: "Be kind."))
+    await work(async_store, job_of(agent))
+    assert (script.last_call.system_instructions, agent.clone(name="b").name) == ("Be kind.", "b")
+
+
+@pytest.mark.parametrize("needs_approval", [False, True])
+async def test_a_skill_stays_selected_in_a_replay_and_its_script_runs_once(
+    async_store, tmp_path, needs_approval
+):
+    folder = tmp_path / "refunds"
+    (folder / "scripts").mkdir(parents=True)
+    (folder / "SKILL.md").write_text("---\nname: refunds\ndescription: How to refund.\n---\nAsk first.")
+    (folder / "references").mkdir()
+    (folder / "references/limits.txt").write_text("Up to 5 cents.")
+    (folder / "scripts/pay.py").write_text("")
+
+    async def run(*given):
+        effects["script"] += 1
+        return "paid"
+
+    def use(tool, **arguments):
+        return [(tool, json.dumps({"skill_name": "refunds"} | arguments), tool)]
+
+    effects = Counter()
+    script = Script(
+        use("read_skill"),
+        BusyError(),
+        use("read_skill_resource", path="references/limits.txt"),
+        use("run_skill_script", path="scripts/pay.py", args=[]),
+        ["Done."],
+    )
+    runtime = ScriptRuntime(runner=run, runtime_id="a", extensions=[".py"], needs_approval=needs_approval)
+    skills = [agents.lazy(lambda: agents.Skill.from_directory(folder))]
+    config = {"allow_scripts": ["refunds"], "script_runtime": runtime}
+    agent = Agent("a", model=script, skills=skills, skill_config=config)
+    job = await work(async_store, reply := job_of(agent))
+    assert [each.kind for each in job.waiting_for] == ["sleep"]
+    await JobDriver(replay=True).run_async(async_store, reply, skip=7200)
+    if needs_approval:
+        await job.send("approve run_skill_script run_skill_script", True)
+        await work(async_store, reply, job)
+    assert (await job.result(0), effects) == ("Done.", Counter(script=1))
+    assert ("Up to 5 cents." in script.told[1], script.told[2]) == (True, "paid")
 
 
 # ---- with a chat

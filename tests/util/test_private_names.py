@@ -107,10 +107,12 @@ FEATURES = {
     "integrations.langgraph.deltas": ("langgraph.graph", open_saver),
     "integrations.langgraph.saver": ("langgraph.graph", open_saver),
     "integrations.langgraph.transcripts": ("langgraph.graph", open_saver),
+    "integrations.openai_agents.models": ("agents", lambda module: module.response_of(None)),
     "integrations.openai_agents.session": (
         "agents",
         lambda module: module.RaftSession("s", raftstate.connect(URL)),
     ),
+    "integrations.openai_agents.steps": ("agents", lambda module: module.Steps(None, None, True, {})),
     "integrations.openai_agents.streams": ("agents", lambda module: module.server_for(None)),
     "integrations.openai_agents.tools": (
         "agents",

@@ -77,6 +77,8 @@ async def run_agent(
       give it a `session=`. With its own `run_config=` or a timeout, it is one step, and can't wait for an
       approval.
     - A guardrail's tripwire raises the SDK's exception, and the job is not retried.
+    - If the model pauses at a checkpoint, the run goes on, within `max_turns`. An expired reasoning deadline
+      raises `AgentsException` instead, and the job is not retried.
     - Hooks get copies of the agents.
     - The SDK turns a tool's exception into text for the model, and that text is stored. With
       `failure_error_function=None`, the try fails instead.
@@ -102,7 +104,8 @@ async def run_agent(
             ever.
         model_retries: how often to ask the model again after a transient error, such as a rate limit.
         options: further arguments of `Runner.run`, such as `run_config` and `max_turns`. `session`,
-            `conversation_id` and a sandbox are refused, because a replay would repeat their effects.
+            `conversation_id`, a sandbox and an `input_queue` are refused, because a replay would change them
+            again.
     """
     run = AgentRun(
         job,
@@ -133,7 +136,8 @@ async def run_agent(
             earlier = []
             run.turn_so_far = lambda: _turn(session.added)
         result = await resume(earlier + asked if earlier else prompt, context=context)
-        while result.interruptions:
+        while result.interruptions or result.checkpoint_reason:
+            _check_deadline(result)
             result = await resume(await _decided(result, origins))
         await run.require_approved_calls()
         if output_type is not None:
@@ -149,13 +153,24 @@ async def run_agent(
 def _check_arguments(
     job: AsyncJobContext, prompt: object, chat: AsyncConversation | None, options: dict[str, Any]
 ) -> None:
-    for each in ("session", "conversation_id", "sandbox"):
+    for each in ("session", "conversation_id", "sandbox", "input_queue"):
         if options.get(each) is not None:
             raise misuse(job, f"run_agent takes no {each}, because a replay would change it again", each)
     if not isinstance(prompt, str | list):
         raise misuse(job, f"prompt must be a str or a list of input items; got {prompt!r:.80}", "prompt")
     if chat is not None and options.get("previous_response_id"):
         raise misuse(job, "with a chat, give no other history", "chat")
+
+
+def _check_deadline(result: Any) -> None:
+    """End the job if the model has used up its time for reasoning. Only the user may grant it more."""
+    if result.checkpoint_reason == "reasoning_deadline_exceeded":
+        error = agents.AgentsException(
+            "the model has reached its reasoning deadline without an answer, and run_agent doesn't renew it;"
+            " give the agent a smaller task"
+        )
+        make_final(error)
+        raise error
 
 
 def _with_users_agents(result: Any, origins: dict[int, Any]) -> AgentResult[Any]:

@@ -1,20 +1,23 @@
 """Copies agents for one run, so that their requests, tool calls and handoffs are steps.
 
-The SDK has no hook around these, so the copies get proxies. The user's agents stay as they are.
+The SDK has no hook around these, so the copies get proxies. The user's agents stay as they are, but
+for their lazy fields, which are loaded.
 """
 
 from __future__ import annotations
 
 from copy import copy
+from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
-from agents import Agent, Model, ModelResponse, RunConfig, RunContextWrapper, RunState, Usage, handoff
+from agents import Agent, Model, ModelResponse, RunConfig, Usage, handoff
 from agents import tool as sdk_tools
 from agents.mcp import MCPServerStdio
 from openai.types.responses import ResponseFunctionToolCall
 
+from raftstate._util.private_names import PrivateNames, require
 from raftstate.integrations._shared.agents.run import AgentRun
 from raftstate.integrations.openai_agents import models, streams, tools
 from raftstate.models.interface.running_job import misuse
@@ -24,6 +27,15 @@ _NO_OUTPUT = ToolResult(text="", native="")
 """The result of a handoff, and of the first step of an agent that is a tool."""
 _REFUSED = sdk_tools.ApplyPatchTool, sdk_tools.ComputerTool, sdk_tools.CustomTool, sdk_tools.LocalShellTool
 _ENTER = {"type": "function_call", "name": "raftstate_enter", "call_id": "raftstate_enter", "arguments": "{}"}
+_LAZY_FIELDS = PrivateNames("openai-agents", "agents.agent", "Agent._bind_configuration")
+"""Loads an agent's lazy fields. The public ways to do so also ask its MCP servers and run its callbacks."""
+_SKILLS = (
+    PrivateNames("openai-agents", "agents.agent", words="_skill_plan"),
+    PrivateNames("openai-agents", "agents.skills._binding", "SkillBinding.script_tool"),
+)
+"""The tools of an agent's skills, and which of them runs scripts."""
+_HANDOFF_TARGET = PrivateNames("openai-agents", "agents.handoffs", words="_agent_ref")
+"""The agent of a handoff that `handoff()` has made. The only public way to get it runs `on_handoff`."""
 
 
 class _ConfigIsUsed(BaseException):
@@ -48,6 +60,8 @@ class Steps:
     """
 
     def __init__(self, run: AgentRun, config: Any, stream: bool, origins: dict[int, Any]) -> None:
+        for names in (_LAZY_FIELDS, _HANDOFF_TARGET, *_SKILLS):
+            require(names)
         self._run = run
         self._given = config
         self._stream = stream
@@ -67,15 +81,19 @@ class Steps:
     async def copy_of(self, agent: Any) -> Any:
         """Return the copy of an agent. This also copies all agents that it can hand off to."""
         if id(agent) not in self._copies:
+            # The copy shares the state of the lazy fields, so loading them there would break the original.
+            await agent._bind_configuration()
             own = copy(agent)
             self._copies[id(agent)] = own
             self._origins[id(own)] = agent, self._run
             self._run.stdio_servers.update(
                 it.name for it in agent.mcp_servers if isinstance(it, MCPServerStdio)
             )
+            of_skills = {id(each) for each in self._prepare_skills(own)}
 
             async def get_all_tools(ctx: Any) -> list[Any]:  # these include the tools of MCP servers
-                return [self._tool(each) for each in await type(agent).get_all_tools(own, ctx)]
+                found = await type(agent).get_all_tools(own, ctx)
+                return [each if id(each) in of_skills else self._tool(each) for each in found]
 
             own.model = self._model(agent.model)
             own.get_all_tools = get_all_tools
@@ -103,6 +121,20 @@ class Steps:
             return tool
         is_agent = getattr(sdk_tools.get_function_tool_origin(tool), "type", None) == "agent_as_tool"
         return tools.copy_of(tool, partial(self._call_agent if is_agent else self._call_function, tool))
+
+    def _prepare_skills(self, own: Any) -> tuple[Any, ...]:
+        """Make the scripts of a copy's skills steps, and return all tools of its skills.
+
+        The other tools only read, and are no steps: `read_skill` unlocks a skill's files and scripts, so a
+        replay must call it again. The SDK knows these tools by identity, so we replace one in its own record.
+        """
+        skills = own._skill_plan.skills
+        if skills and skills.script_tool:
+            script = self._tool(skills.script_tool)
+            own_tools = tuple(script if each is skills.script_tool else each for each in skills.tools)
+            skills = replace(skills, tools=own_tools, script_tool=script)
+            own._skill_plan = replace(own._skill_plan, skills=skills)
+        return skills.tools if skills else ()
 
     async def _call_function(self, tool: Any, ctx: Any, arguments: str) -> Any:
         async def call() -> ToolResult:
@@ -173,9 +205,8 @@ class Steps:
 
     async def _handoff(self, given: Any) -> Any:
         if isinstance(given, Agent):
-            given, target = handoff(given), given
-        else:
-            target = await _target_of(given)
+            given = handoff(given)
+        target = given._agent_ref and given._agent_ref()
         if target is None:
             self._refuse(f"the handoff {given.tool_name!r}", "make it with agents.handoff()")
         own_target = await self.copy_of(target)
@@ -204,16 +235,3 @@ class _Unused(Model):
 
 def _call_of(ctx: Any) -> ToolCall:
     return ToolCall(ctx.tool_call.name, ctx.tool_call_id, "")
-
-
-async def _target_of(given: Any) -> Any:
-    """Return the agent of a handoff without running its callback; None: the handoff doesn't know it.
-
-    The SDK tells it only when it loads a `RunState`. So this loads one in which that agent has an approval.
-    """
-    caller = Agent(f"before {given.agent_name}", handoffs=[given])
-    state = RunState(RunContextWrapper({}), "", caller).to_json()
-    approval = {"agent": {"name": given.agent_name}, "raw_item": _ENTER}
-    state["current_step"] = {"type": "next_step_interruption", "data": {"interruptions": [approval]}}
-    found = (await RunState.from_json(caller, state)).get_interruptions()
-    return found[0].agent if found else None

@@ -30,6 +30,7 @@ POSITIONAL = (
     "tracing",
 )
 """The SDK gives these to `stream_response` by position, so a model may give them other names."""
+_LAST_EVENTS = "response.completed", "response.failed", "response.incomplete", "response.error", "error"
 _END_WAIT_S = 5.0
 """How long a stream may stay open after it has sent a failure."""
 _FETCH = (
@@ -42,11 +43,13 @@ _FETCH = (
 The SDK's events don't say whether a chunk has had a `finish_reason`, so we read the chunks there.
 """
 _CLIENT = PrivateNames("openai-agents", "agents.models.openai_chatcompletions", words="_client")
+_DECISION = PrivateNames("openai-agents", "agents.models.interface", words="_agents_control rejected")
+"""A model notes on a stream's last event whether the turn goes on, has paused, or has failed."""
 
 
 def server_for(model: Any) -> Server:
     """Return what we know of a model's server."""
-    for names in (_CLIENT, *_FETCH):
+    for names in (_CLIENT, _DECISION, *_FETCH):
         require(names)
     url = getattr(getattr(model, "_client", model), "base_url", "")
     return server_of(str(getattr(model, "model", "")), f"{type(model).__qualname__} {url}")
@@ -84,7 +87,7 @@ async def streamed(model: Any, request: dict[str, Any], write: Write) -> Any:
 async def _read(model: Any, request: dict[str, Any], write: Write) -> Any:
     """Read a stream to its end, pass its text to `write`, and return the `ModelResponse`."""
     items = []
-    response = None
+    last = None
     named = dict(request)
     async with aclosing(model.stream_response(*[named.pop(each) for each in POSITIONAL], **named)) as events:
         async for event in events:
@@ -92,15 +95,34 @@ async def _read(model: Any, request: dict[str, Any], write: Write) -> Any:
                 await write(event.delta)
             elif event.type == "response.output_item.done":
                 items.append(event.item)  # some servers leave the items out of the last event
-            elif event.type == "response.completed":
-                response = event.response
-            elif event.type in ("response.failed", "response.incomplete", "response.error", "error"):
+            elif _is_answer(event):
+                last = event
+            elif event.type in _LAST_EVENTS:
                 raise await _error_after(event, events)
-    if response is None:
+    if last is None:
         raise NoEndMarkError
+    response = last.response
     usage = deserialize_usage(response.usage.to_dict(warnings=False)) if response.usage else Usage()
     usage.requests = 1
-    return ModelResponse(response.output or items, usage, normalize_response_id(response.id))
+    return ModelResponse(
+        response.output or items,
+        usage,
+        normalize_response_id(response.id),
+        end_turn=_decision(last, "end_turn"),
+        checkpoint_reason=_decision(last, "checkpoint_reason"),
+    )
+
+
+def _is_answer(event: Any) -> bool:
+    """Return whether an event has the whole answer. A pause counts as one."""
+    if event.type == "response.incomplete":
+        return bool(_decision(event, "checkpoint_reason"))
+    return event.type == "response.completed" and not _decision(event, "rejected")
+
+
+def _decision(event: Any, name: str) -> Any:
+    """Return a field of the model's decision about the turn; None: it has made none."""
+    return getattr(getattr(event, "_agents_control", None), name, None)
 
 
 async def _error_after(failure: Any, events: AsyncIterator[Any]) -> Exception:
