@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raftstate._util.private_names import PrivateNames, require
-from raftstate.errors import DataLossError
+from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.integrations.langgraph.reading import Reader
-from raftstate.integrations.langgraph.rows import Content, Namespace, content_of
+from raftstate.integrations.langgraph.rows import Content, Namespace, Pointer, content_of
 from raftstate.integrations.langgraph.values import Tree, unpack_tree
 
 DELTAS = PrivateNames(
@@ -65,6 +65,7 @@ async def history(
     open_channels = set(channels)
     wanted: dict[str, set[str]] = {}
     seeds: dict[str, Tree] = {}
+    pointers: dict[str, Pointer] = {}
     async for loaded in reader.ancestry(namespace, checkpoint_id):
         if loaded.id == checkpoint_id:
             continue  # its own writes belong to the next checkpoint
@@ -72,7 +73,10 @@ async def history(
         content = content_of(loaded)
         values = content.values
         for channel in open_channels & _channels(content, serde):
-            seeds[channel] = {channel: values[channel]} if isinstance(values, dict) else values
+            if channel in content.transcripts:  # a deploy has changed the channel's type since
+                pointers[channel] = content.transcripts[channel]
+            else:
+                seeds[channel] = {channel: values[channel]} if isinstance(values, dict) else values
             open_channels.remove(channel)
         if not open_channels:
             break
@@ -85,17 +89,21 @@ async def history(
     ]
     try:
         trees = await reader.fill_chunks(namespace, [*seeds.values(), *(write.value for _, write in found)])
-    except DataLossError:
+        transcripts = {name: (await reader.transcript(namespace, it))[0] for name, it in pointers.items()}
+    except (DataLossError, InvalidArgumentError):
         if await reader.store.get(namespace.checkpoint_key(checkpoint_id)) is not None:
             raise
         # It was removed just now.
         trees = []
         seeds = {}
+        transcripts = {}
         found = []
     values = [unpack_tree(tree, serde) for tree in trees]
     histories: dict[str, Any] = {channel: {"writes": []} for channel in channels}
     for channel, seed in zip(seeds, values, strict=False):
         histories[channel]["seed"] = seed[channel]
+    for channel, entries in transcripts.items():
+        histories[channel]["seed"] = [unpack_tree(value, serde) for _, value in entries]
     for (task, write), value in zip(found, values[len(seeds) :], strict=True):
         histories[write.channel]["writes"].append((task, write.channel, value))
     return histories
@@ -104,4 +112,4 @@ async def history(
 def _channels(content: Content, serde: Any) -> set[str]:
     """Return the channels whose value a checkpoint has."""
     values = content.values
-    return set(values if isinstance(values, dict) else unpack_tree(values, serde))
+    return {*(values if isinstance(values, dict) else unpack_tree(values, serde)), *content.transcripts}
