@@ -126,6 +126,11 @@ FEATURES = {
         "pydantic_ai",
         lambda module: module.install(None, None).send(None),
     ),
+    "integrations.pydantic_ai.outcomes": (
+        "pydantic_ai",
+        lambda module: module._outcome_of("tool", None).send(None),
+    ),
+    "integrations.pydantic_ai.states": ("pydantic_ai", lambda module: module.give_copies(None)),
     "integrations.fastmcp": (
         "key_value.aio",
         lambda module: module.RaftKeyValue(raftstate.connect_async(URL)),

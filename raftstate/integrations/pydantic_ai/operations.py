@@ -23,6 +23,7 @@ from pydantic_ai.capabilities import HandleDeferredToolCalls, WrapperCapability
 from raftstate._util.private_names import PrivateNames, require
 from raftstate.integrations._shared.agents.run import AgentRun
 from raftstate.integrations.pydantic_ai.outcomes import BYTES, RUN_CHANGES, call_in_step, own_context
+from raftstate.integrations.pydantic_ai.states import noting_changes
 
 _OPERATIONS = PrivateNames(
     "pydantic-ai-slim",
@@ -145,11 +146,13 @@ class _Operation:
         call = _Call(self._function, ctx, args, named)
         name = run.numbered(run.name_of(self._name, f"{run.turns} {ctx.tool_call_id or ''}".strip()))
         step = partial(run.job.step, name)
+        spare = own_context(ctx)  # now, while the states are as the step will find them
         stored = await call_in_step(step, self._name, ctx, partial(self._run_and_dump, call))
         if stored is not None:
             return self._results.validate_json(stored)[0]
         if not call.has_run:
-            await call.run(own_context(ctx))  # the step has stored the usage, so it must not count again
+            with noting_changes():  # the step has stored usage and states, so they must not count again
+                await call.run(spare)
         return call.result()
 
     async def _run_and_dump(self, call: _Call, own: Any) -> str | None:

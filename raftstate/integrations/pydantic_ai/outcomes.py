@@ -17,6 +17,8 @@ from pydantic_ai.messages import ModelMessage, ModelRequest, ToolReturnPart, Use
 from pydantic_ai.usage import RunUsage
 from pydantic_core import PydanticSerializationError
 
+from raftstate._util.private_names import PrivateNames, require
+from raftstate.integrations.pydantic_ai.states import Changes, apply_changes, give_copies, noting_changes
 from raftstate.models.queue.timeline.dialogue import ToolResult
 
 Step = Callable[[Callable[[], Awaitable[ToolResult]]], Awaitable[ToolResult]]
@@ -25,6 +27,9 @@ Step = Callable[[Callable[[], Awaitable[ToolResult]]], Awaitable[ToolResult]]
 BYTES = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
 _SIGNALS = {each.__name__: each for each in (ModelRetry, ToolFailed, ApprovalRequired, CallDeferred)}
 """The exceptions by which a tool talks to the agent. They are results, not failures."""
+_PRIVATE_TOOLS = PrivateNames(
+    "pydantic-ai-slim", "pydantic_ai.messages", words="_private_tools", since="2.84.0"
+)
 
 
 @dataclass
@@ -34,20 +39,24 @@ class _Outcome:
     Attributes:
         returned: the value, and then the `content` of a `ToolReturn`, as parts of a request.
         tools: those of a `ToolReturn`.
+        private_tools: which of those a browser must not see.
         signal: the name of its exception in `_SIGNALS`, and the arguments.
         usage: that of the agents that it has run with `usage=ctx.usage`.
         enqueued: the messages of each `ctx.enqueue`, with their priority.
         placements: the `placement` of each. An outcome may be stored without them.
+        states: its changes to the states of capabilities.
         cancelled: the whole outcome, if it has called `ctx.cancel()`. That may have neither a value nor a
             signal. The other fields are then unused.
     """
 
     returned: ModelRequest | None = None
     tools: list[str] | None = None
+    private_tools: tuple[str, ...] = ()
     signal: tuple[str, dict[str, Any]] | None = None
     usage: RunUsage | None = None
     enqueued: tuple[tuple[list[ModelMessage], str], ...] = ()
     placements: tuple[str, ...] = ()
+    states: Changes = field(default_factory=dict)
     cancelled: _Outcome | None = None
 
 
@@ -86,12 +95,19 @@ class _ContextInStep(RunContext[Any]):
 
 
 def own_context(ctx: Any) -> Any:
-    """Return a context with its own usage and messages. So each parallel tool's changes stay apart."""
+    """Return a context with its own usage, messages and states. So parallel tools' changes stay apart."""
     own = copy(ctx)
     own.__class__ = _ContextInStep
     own.pending_messages = []
     own.usage = ctx.usage + RunUsage()
     own._on_cancel = ctx.cancel
+    if ctx.tool_manager is not None and ctx.tool_manager.ctx is not None:
+        # A tool may call others through the manager. What they do belongs to its step.
+        manager = own.tool_manager = copy(ctx.tool_manager)
+        manager.ctx = copy(manager.ctx)
+        manager.ctx.pending_messages = own.pending_messages
+        manager.ctx.usage = own.usage
+    give_copies(own)
     return own
 
 
@@ -148,7 +164,9 @@ async def call_in_step(step: Step, name: str, ctx: Any, function: Callable[[Any]
         before = ctx.usage + RunUsage()
         cancel = _Cancel(ctx)
         own._on_cancel = cancel.request
-        outcome, text = await cancel.outcome_of(name, function(own))
+        with noting_changes() as states:
+            outcome, text = await cancel.outcome_of(name, function(own))
+        outcome.states = states
         outcome.usage = None if own.usage == before else own.usage - before
         outcome.enqueued = tuple((each.messages, each.priority) for each in own.pending_messages)
         outcome.placements = tuple(each.placement for each in own.pending_messages)
@@ -177,6 +195,7 @@ def _as_data(part: Any) -> Any:
 
 async def _outcome_of(name: str, call: Awaitable[Any]) -> tuple[_Outcome, str]:
     """Await a tool, and return its outcome. For a signal, also return the text to show."""
+    has_private_tools = require(_PRIVATE_TOOLS)  # this may raise, so it comes before the tool's effects
     try:
         value = await call
     except (ModelRetry, ToolFailed) as signal:
@@ -190,7 +209,8 @@ async def _outcome_of(name: str, call: Awaitable[Any]) -> tuple[_Outcome, str]:
     whole = value if isinstance(value, ToolReturn) else ToolReturn(value)
     part = ToolReturnPart(name, whole.return_value, metadata=whole.metadata)
     content = [] if whole.content is None else [UserPromptPart(whole.content)]
-    return _Outcome(ModelRequest([part, *content]), whole.tools), ""
+    private_tools = tuple(whole._private_tools) if has_private_tools else ()
+    return _Outcome(ModelRequest([part, *content]), whole.tools, private_tools), ""
 
 
 async def _apply(outcome: _Outcome, ctx: Any) -> Any:
@@ -198,6 +218,7 @@ async def _apply(outcome: _Outcome, ctx: Any) -> Any:
     if outcome.cancelled is not None:
         ctx.cancel()
         outcome = outcome.cancelled
+    apply_changes(outcome.states, ctx)
     if outcome.usage is not None:
         ctx.usage.incr(outcome.usage)
     for (messages, priority), placement in zip(
@@ -215,4 +236,6 @@ async def _apply(outcome: _Outcome, ctx: Any) -> Any:
     if not more and part.metadata is None and outcome.tools is None:
         return part.content
     content = more[0].content if more else None
-    return ToolReturn(part.content, content=content, metadata=part.metadata, tools=outcome.tools)
+    whole = ToolReturn(part.content, content=content, metadata=part.metadata, tools=outcome.tools)
+    whole._private_tools = list(outcome.private_tools)
+    return whole

@@ -13,8 +13,10 @@ from functools import partial
 from typing import Any
 
 from pydantic import TypeAdapter
+from pydantic_ai import ModelRetry
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
 from pydantic_ai.durable_exec import conversation_id_from_run_id, record_durable_unit
+from pydantic_ai.exceptions import ToolFailed
 from pydantic_ai.messages import ModelResponse, PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
 from pydantic_ai.models import CompletedStreamedResponse
 from pydantic_ai.models.wrapper import WrapperModel
@@ -174,6 +176,26 @@ class _Toolset(WrapperToolset[Any]):
 
     async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: Any, tool: Any) -> Any:
         step = partial(self.run.tool, ToolCall(name, ctx.tool_call_id or "", ""))
+        if tool.tool_def.tool_kind == "capability-load":
+            # A load activates the capability, which each replay must do. So the step only has the answer.
+            answer = await _settled(self.wrapped.call_tool(name, tool_args, ctx, tool))
+            return await call_in_step(step, name, ctx, lambda _: answer())
         return await call_in_step(
             step, name, ctx, lambda own: self.wrapped.call_tool(name, tool_args, own, tool)
         )
+
+
+async def _settled(call: Awaitable[Any]) -> Callable[[], Awaitable[Any]]:
+    """Await a tool. Return a function that gives its value, or raises what it has to tell the model."""
+    value = signal = None
+    try:
+        value = await call
+    except (ModelRetry, ToolFailed) as error:
+        signal = error
+
+    async def answer() -> Any:
+        if signal is not None:
+            raise signal
+        return value
+
+    return answer
