@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
+
 import agents
+import httpx2
 from agents import Agent, Usage, function_tool
 from agents.testing import ScriptedModel, assistant_message, function_call
 
@@ -75,3 +78,8 @@ def desk(effects, model, **options):
         return f"credited {cents}"
 
     return Agent("desk", model=model, tools=[mail, credit], **options)
+
+
+def sse(*events):
+    text = "".join(f"data: {json.dumps(each)}\n\n" for each in events)
+    return httpx2.Response(200, text=text, headers={"content-type": "text/event-stream"})

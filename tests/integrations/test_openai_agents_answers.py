@@ -20,8 +20,7 @@ from agents.testing import ModelStep, ScriptedModel
 from openai import AsyncOpenAI
 
 from raftstate.integrations.openai_agents import models
-from tests.integrations.openai_desk import Script, desk, item_of, job_of, work
-from tests.integrations.test_openai_agents_api import sse
+from tests.integrations.openai_desk import Script, desk, item_of, job_of, sse, work
 
 GOES_ON = {"end_turn": False}
 PAUSES = {"checkpoint_reason": "pause"}

@@ -17,7 +17,7 @@ import httpx2
 from agents import Agent, RunConfig, Runner
 from openai import APIError, AsyncOpenAI
 
-from tests.integrations.openai_desk import Script, desk, job_of, work
+from tests.integrations.openai_desk import Script, desk, job_of, sse, work
 
 
 class Api:
@@ -69,11 +69,6 @@ class Api:
         choice = {"index": 0, "finish_reason": "tool_calls" if is_first else "stop"}
         whole = common | {"choices": [choice | {"message": message}]}
         return whole, [common | {"choices": [choice | {"delta": message}]}]
-
-
-def sse(*events):
-    text = "".join(f"data: {json.dumps(each)}\n\n" for each in events)
-    return httpx2.Response(200, text=text, headers={"content-type": "text/event-stream"})
 
 
 @pytest.mark.gate

@@ -17,7 +17,7 @@ from raftstate.models.queue.timeline.dialogue import ModelTurn, ToolCall
 
 _CALLS = "function_call", "mcp_approval_request"
 PLAIN_FIELDS = "response_id", "request_id", "raw_usage", "checkpoint_reason", "end_turn"
-"""The fields of a `ModelResponse` that are stored as they are. Answers of earlier releases lack some."""
+"""The fields of a `ModelResponse` that are stored as they are. A stored answer may lack some."""
 _ALL_ITEMS = PrivateNames(
     "openai-agents", "agents.items", "ModelResponse._ordered_output ModelResponse._from_provider_output"
 )
