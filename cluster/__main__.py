@@ -13,7 +13,7 @@
     heal                undo all cuts
     wipe n2             delete the data of a node that does not run
     logs n2             what it printed
-    down                stop it. Local nodes keep their data for the next `up`; --delete removes it
+    down                stop it. The nodes keep their data for the next `up`; --delete removes it
 
 Clients find it by default: `raftstate status` works without options. Exit codes: 0: done; 1: failed, with the
 reason; 2: wrong usage.
@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import shutil
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -101,7 +100,7 @@ def _run(options: argparse.Namespace) -> None:
     elif options.command == "down":
         cluster.close()
         if options.delete:
-            shutil.rmtree(FOLDER)
+            keeper.delete(FOLDER)
     else:
         said = getattr(cluster, options.command)(options.node)
         if said:

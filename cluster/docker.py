@@ -82,16 +82,24 @@ def port_variables(nodes: Mapping[str, NodePorts]) -> dict[str, str]:
 class DockerNodes:
     """Implements `interface.Cluster`. Methods for which containers are unsuitable raise an error.
 
-    `close` removes the containers and all their data.
-
     Args:
         project: name that separates the containers, networks and volumes of different clusters.
         port: the first node's port on this machine. The others follow it. 0: use free ports.
         image: the image of the nodes, until they are upgraded to `IMAGE`.
         etcd: whether the nodes serve etcd's API.
+        keeps_data: `close` removes only the containers, and not their volumes.
     """
 
-    def __init__(self, project: str, *, port: int = 0, image: str = IMAGE, etcd: EtcdMode = "off") -> None:
+    def __init__(
+        self,
+        project: str,
+        *,
+        port: int = 0,
+        image: str = IMAGE,
+        etcd: EtcdMode = "off",
+        keeps_data: bool = False,
+    ) -> None:
+        self._keeps_data = keeps_data
         self._etcd = etcd
         self._json_offset = ETCD_MODES[etcd].etcd_json_offset
         self._project = project
@@ -125,11 +133,12 @@ class DockerNodes:
             raise
 
     def close(self) -> None:
-        """Remove all nodes and their data."""
+        """Remove all nodes, and their data unless that is kept."""
         for name in sorted(self._paused):
             if self._pid(name):
                 self.resume(name)  # otherwise the stop signal would wait until they resume
-        self._compose(self._image, "down", "--volumes", "--timeout", str(STOP_TIMEOUT_S))
+        volumes = () if self._keeps_data else ("--volumes",)
+        self._compose(self._image, "down", *volumes, "--timeout", str(STOP_TIMEOUT_S))
         self._cuts.clear()
 
     def stop(self, name: str) -> None:

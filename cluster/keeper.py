@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import shutil
 import signal
 import subprocess
 import sys
@@ -20,7 +21,7 @@ from multiprocessing.managers import BaseManager
 from pathlib import Path
 from typing import cast
 
-from cluster.docker import DockerNodes
+from cluster.docker import DockerNodes, remove_project
 from cluster.interface import Cluster
 from cluster.local import LocalServices
 from raftstate._util.permissions import make_folder, opener
@@ -32,6 +33,8 @@ START_TIMEOUT_S = 300.0
 PORT = 7001
 """Port of the first node in containers, where clients look by default. Local nodes have this default, too."""
 METHODS = ("stop", "kill", "restart", "pause", "resume", "wipe", "upgrade", "cut", "heal", "logs")
+_HAS_VOLUMES = "has-volumes"
+"""This file in the keeper's folder says that Docker has data of the cluster, too."""
 
 
 class _Manager(BaseManager):
@@ -138,6 +141,18 @@ def start(folder: Path, kind: str = "local", etcd: EtcdMode = "off") -> Cluster:
     raise FailedPreconditionError(f"no leader served within {START_TIMEOUT_S:g} s; see {folder}")
 
 
+def delete(folder: Path) -> None:
+    """Delete the data of a keeper that has ended."""
+    if (folder / _HAS_VOLUMES).exists():
+        remove_project(folder.name)
+    shutil.rmtree(folder)
+
+
+def _in_docker(folder: Path, etcd: EtcdMode) -> Cluster:
+    (folder / _HAS_VOLUMES).touch()
+    return DockerNodes(folder.name, port=PORT, etcd=etcd, keeps_data=True)
+
+
 def _manager(folder: Path, key: bytes) -> _Manager:
     _Manager.register("kept")
     return _Manager(address=str(folder / "keeper"), authkey=key)
@@ -145,7 +160,7 @@ def _manager(folder: Path, key: bytes) -> _Manager:
 
 KINDS: Mapping[str, Callable[[Path, EtcdMode], Cluster]] = {
     "local": lambda folder, etcd: LocalServices(folder / "cluster", port=None, etcd=etcd),
-    "docker": lambda folder, etcd: DockerNodes(folder.name, port=PORT, etcd=etcd),
+    "docker": _in_docker,
 }
 """The kinds of clusters, by where the nodes run."""
 

@@ -157,6 +157,8 @@ def test_the_tour_shows_the_same_in_containers(tmp_path: Path) -> None:
         return ended.returncode, ended.stdout
 
     try:
-        follow(shell, STEPS[: STEPS.index((DOWN, "")) + 1])
+        follow(shell, STEPS[: STEPS.index((DOWN, ""))])
+        again = ["python -m cluster down", "python -m cluster up --docker"]
+        follow(shell, [*((line, "") for line in again), ("raftstate get greeting", "bonjour"), (DOWN, "")])
     finally:
         shell(DOWN)  # in case a step has failed
