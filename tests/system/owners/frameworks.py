@@ -86,6 +86,7 @@ FRAMEWORKS = {
         (_save,),
         calls("load load_entries read_record delete fork", SECRET)
         | calls("update", SECRET, title="new")
+        | calls("move", SECRET, scope="other", source_scope=None)
         | {
             "save": _save,
             "branch": lambda o: o.it.branch(SECRET, at=1, expected_revision=_record(o).revision),

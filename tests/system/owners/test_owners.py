@@ -1,4 +1,4 @@
-"""Bob names a thing of Ann's. No call may show it to him, or change it."""
+"""Bob names an object of Ann's. No call may show it to him, or change it."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def unknown_calls(subject: Subject, kind: type) -> set[str]:
 
 def faults_of(subject: Subject, store: raftstate.Client) -> Iterator[str]:
     empty(store)
-    used = subject.filled(store, "bob")  # its caches say that the thing is his
+    used = subject.filled(store, "bob")  # its caches say that the object is his
     yield from (f"{name} is not tried" for name in unknown_calls(subject, type(used.it)))
     hers: dict[bytes, bytes] = {}
     for name, call in (subject.refused | subject.blind).items():
