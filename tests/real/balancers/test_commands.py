@@ -71,6 +71,7 @@ def test_every_command(tmp_path, run, monkeypatch, kind):
             fill(root, url)
             memory = root.memory("ann").add("likes tea").id
         for line, code in [*((row.arguments, row.code) for row in ROWS), *((each, 0) for each in OTHERS)]:
+            code = 0 if line == "may-stop" else code  # the rows are for a single voter
             words = shlex.split(line.replace("URL", url).replace("MEMORY", memory).replace(" n2", " n4"))
             done = run(*words, *(["--url", url] if line == "demo" else []))
             if words[0] in NEED_OWN_ADDRESSES:
