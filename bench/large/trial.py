@@ -150,8 +150,10 @@ class Trial:
         if at_start is not None and before_last is not None and at_end is not None:
             nodes = len(cluster.folders)
             self._note(
-                put_device_kb=(at_end - before_last) / nodes / tenth / 1e3,
-                mean_put_device_kb=(at_end - at_start) / nodes / keys / 1e3,
+                {
+                    "put_device_kb": (at_end - before_last) / nodes / tenth / 1e3,
+                    "mean_put_device_kb": (at_end - at_start) / nodes / keys / 1e3,
+                }
             )
 
     async def _restart(self) -> None:

@@ -178,10 +178,11 @@ def attempt(way, url, run, scratch, timeout_s=60):
             return work(url, timeout_s)
     except raftstate.RaftstateError as error:
         return str(error)
+    low = ["--keep-revisions-low"] if url.startswith("embedded") else []  # a recovery has raised them too far
     commands = {
         "doctor": ("doctor", "--url", url, "--json"),
         "backup": ("backup", scratch / "backups", "--url", url),
-        "move": ("restore", url, "--into", f"sqlite:///{scratch}/new.db", "--prefix", ""),
+        "move": ("restore", url, "--into", f"sqlite:///{scratch}/new.db", "--prefix", "", *low),
     }
     export = *way.split(), scratch / "all.jsonl", "--url", url
     done = run(*commands.get(way, export), "--timeout", timeout_s)

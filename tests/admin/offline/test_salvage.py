@@ -48,6 +48,7 @@ from tests.support.commands import Run
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.gate, pytest.mark.in_clear]
+RECORD_OF_FIRST = b"mail\x00\x07record\x00\x07first"
 SAMPLE = (0, 3, 6, 12, 15, 18)
 
 
@@ -312,7 +313,7 @@ def test_lists_that_need_the_keys_are_repaired_by_a_second_run(folder: Path) -> 
     with keys_of("encrypted"), without_log(folder) as store:
         for id in ("first", "second"):
             store.queue("mail").add("letter", id=id)
-    [row] = [row for row in rows_of(folder, Table.CHANGES).values() if b"record" in row and b"first" in row]
+    [row] = [row for row in rows_of(folder, Table.CHANGES).values() if RECORD_OF_FIRST in row]
     wipe(state_file(folder), row)
     with pytest.raises(RaftstateError, match="the lists are not repaired"):
         recover(folder)
@@ -330,7 +331,7 @@ def test_a_start_finishes_a_recovery_with_keys_given_in_code(folder: Path, is_au
         for id in ("first", "second"):
             store.queue("mail").add("letter", id=id)
     recover(folder)
-    [row] = [row for row in rows_of(folder, Table.CHANGES).values() if b"record" in row and b"first" in row]
+    [row] = [row for row in rows_of(folder, Table.CHANGES).values() if RECORD_OF_FIRST in row]
     wipe(state_file(folder), row)
     if is_automatic:
         (folder / "node.toml").write_text("auto_recover = true\n" + (folder / "node.toml").read_text())

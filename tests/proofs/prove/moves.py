@@ -40,8 +40,8 @@ _paid: list[tuple[str, str, str]] = []
 """The job or workflow, the name and the idempotency key of each step that has run."""
 
 
-def _pay(thing: str, step: str) -> str:
-    _paid.append((thing, step, raftstate.idempotency_key()))
+def _pay(payer: str, step: str) -> str:
+    _paid.append((payer, step, raftstate.idempotency_key()))
     return step
 
 
@@ -208,6 +208,7 @@ class Site:
         if chance < 0.4:
             name = f"step {draw.randrange(20)}"
             with workflow.claim(ttl=600) as run:
+                run.steps()  # or the run would have to come to all earlier payments first
                 run.step(name, _pay, "workflow", name)
         elif chance < 0.85:
             workflow.checkpoint(number, events=[{"type": "saved", "data": number}])
