@@ -172,7 +172,7 @@ class Keys(Encryption):
         don't count, or during an outage each task would wait out the timeouts of all before it.
         """
         lock = self._turns.setdefault((asyncio.get_running_loop(), name), _TurnLock())
-        is_held = not lock.locked() and await lock.acquire()
+        is_held = False
         ended = -1
         while not is_held and ended != lock.ended:
             ended = lock.ended

@@ -180,6 +180,24 @@ async def test_any_number_of_tasks_may_compare_one_value_that_they_all_write(url
         assert all(done.succeeded for done in await asyncio.gather(*(txn.commit() for _ in range(20))))
 
 
+async def test_a_task_that_comes_between_two_turns_does_not_wait_out_the_next_one(url, monkeypatch):
+    """During an outage, the next one may take as long as its own timeout."""
+
+    async def stalled():
+        async with turn("work"):
+            await asyncio.Future()
+
+    monkeypatch.setattr(keys, "_TURN_S_MAX", 0.01)
+    async with raftstate.connect_async(url, keys=keyring()) as store:
+        turn = keys.Keys(store, keyring()).turn
+        async with turn("work"):
+            waiting = asyncio.create_task(stalled())
+            await asyncio.sleep(0)
+        async with asyncio.timeout(30), turn("work") as is_held:  # the lock is free, but promised
+            assert not is_held
+        waiting.cancel()
+
+
 async def test_a_compare_fails_at_once_however_often_its_value_changes(url, monkeypatch):
     async def is_overtaken(*arguments):
         await store.put("n", b"other")
