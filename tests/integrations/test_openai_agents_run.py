@@ -478,6 +478,9 @@ async def test_a_skill_stays_selected_in_a_replay_and_its_script_runs_once(
         await work(async_store, reply, job)
     assert (await job.result(0), effects) == ("Done.", Counter(script=1))
     assert ("Up to 5 cents." in script.told[1], script.told[2]) == (True, "paid")
+    # Jobs that wait have stored these steps, and would be held without them.
+    steps = {each.name.split()[0] for each in await job.timeline() if each.kind == "step"}
+    assert {"read_skill", "read_skill_resource", "run_skill_script"} <= steps
 
 
 # ---- with a chat

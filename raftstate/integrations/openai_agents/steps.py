@@ -123,18 +123,29 @@ class Steps:
         return tools.copy_of(tool, partial(self._call_agent if is_agent else self._call_function, tool))
 
     def _prepare_skills(self, own: Any) -> tuple[Any, ...]:
-        """Make the scripts of a copy's skills steps, and return all tools of its skills.
+        """Make the tools of a copy's skills steps, and return them.
 
-        The other tools only read, and are no steps: `read_skill` unlocks a skill's files and scripts, so a
-        replay must call it again. The SDK knows these tools by identity, so we replace one in its own record.
+        The SDK knows these tools by identity, so we replace them in its own record.
         """
         skills = own._skill_plan.skills
-        if skills and skills.script_tool:
-            script = self._tool(skills.script_tool)
-            own_tools = tuple(script if each is skills.script_tool else each for each in skills.tools)
+        if skills:
+            script = skills.script_tool and self._tool(skills.script_tool)
+            own_tools = tuple(
+                script if each is skills.script_tool else tools.copy_of(each, partial(self._read_skill, each))
+                for each in skills.tools
+            )
             skills = replace(skills, tools=own_tools, script_tool=script)
             own._skill_plan = replace(own._skill_plan, skills=skills)
         return skills.tools if skills else ()
+
+    async def _read_skill(self, tool: Any, ctx: Any, arguments: str) -> Any:
+        """Read in each replay, because that unlocks the skill's files and scripts. The step has the text."""
+        _, result = await tools.call_and_keep(tool, ctx, arguments, self._given)
+
+        async def keep() -> ToolResult:
+            return result
+
+        return tools.output_of(tool, ctx, await self._run.tool(_call_of(ctx), keep))
 
     async def _call_function(self, tool: Any, ctx: Any, arguments: str) -> Any:
         async def call() -> ToolResult:
