@@ -128,7 +128,7 @@ FEATURES = {
     ),
     "integrations.pydantic_ai.outcomes": (
         "pydantic_ai",
-        lambda module: module._outcome_of("tool", None).send(None),
+        lambda module: (module._new_queue(), module._outcome_of("tool", None).send(None)),
     ),
     "integrations.pydantic_ai.states": ("pydantic_ai", lambda module: module.give_copies(None)),
     "integrations.fastmcp": (

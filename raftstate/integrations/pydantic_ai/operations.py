@@ -5,6 +5,7 @@
     audit.record 1 call_7       the same within the hooks of a tool call
 
 A run that began without the first step goes on without the others, so its replays make no new calls.
+`loads` has the operations within the model's load of a capability.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from pydantic_ai.capabilities import HandleDeferredToolCalls, WrapperCapability
 
 from raftstate._util.private_names import PrivateNames, require
 from raftstate.integrations._shared.agents.run import AgentRun
+from raftstate.integrations.pydantic_ai.loads import load_around
 from raftstate.integrations.pydantic_ai.outcomes import BYTES, RUN_CHANGES, call_in_step, own_context
 from raftstate.integrations.pydantic_ai.states import noting_changes
 
@@ -139,13 +141,16 @@ class _Operation:
         self._outer_step = run.running.current_step
 
     async def __call__(self, ctx: Any, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        if self._run.running.current_step != self._outer_step:  # a tool's step covers this call
+        run = self._run
+        place = f"{run.turns} {ctx.tool_call_id or ''}".strip()
+        if (load := load_around(run)) is not None:
+            step = partial(load.step, self._name, place)
+        elif run.running.current_step == self._outer_step:
+            step = partial(run.job.step, run.numbered(run.name_of(self._name, place)))
+        else:  # a tool's step covers this call
             return await self._function(*args, **named)
 
-        run = self._run
         call = _Call(self._function, ctx, args, named)
-        name = run.numbered(run.name_of(self._name, f"{run.turns} {ctx.tool_call_id or ''}".strip()))
-        step = partial(run.job.step, name)
         spare = own_context(ctx)  # now, while the states are as the step will find them
         stored = await call_in_step(step, self._name, ctx, partial(self._run_and_dump, call))
         if stored is not None:

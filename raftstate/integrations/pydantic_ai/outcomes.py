@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from copy import copy
 from dataclasses import dataclass, field
+from importlib import import_module
 from itertools import repeat
 from typing import Any, NoReturn, cast
 
@@ -18,7 +19,15 @@ from pydantic_ai.usage import RunUsage
 from pydantic_core import PydanticSerializationError
 
 from raftstate._util.private_names import PrivateNames, require
-from raftstate.integrations.pydantic_ai.states import Changes, apply_changes, give_copies, noting_changes
+from raftstate.integrations._shared.agents.run import AgentRun
+from raftstate.integrations.pydantic_ai.loads import Load, LoadRecord
+from raftstate.integrations.pydantic_ai.states import (
+    Writes,
+    dump_states,
+    give_copies,
+    noting_changes,
+    set_states,
+)
 from raftstate.models.queue.timeline.dialogue import ToolResult
 
 Step = Callable[[Callable[[], Awaitable[ToolResult]]], Awaitable[ToolResult]]
@@ -29,6 +38,13 @@ _SIGNALS = {each.__name__: each for each in (ModelRetry, ToolFailed, ApprovalReq
 """The exceptions by which a tool talks to the agent. They are results, not failures."""
 _PRIVATE_TOOLS = PrivateNames(
     "pydantic-ai-slim", "pydantic_ai.messages", words="_private_tools", since="2.84.0"
+)
+_QUEUE = PrivateNames(
+    "pydantic-ai-slim",
+    "pydantic_ai._enqueue",
+    "PendingMessageQueue",
+    words="_capability_loads",
+    since="2.86.0",
 )
 
 
@@ -44,7 +60,11 @@ class _Outcome:
         usage: that of the agents that it has run with `usage=ctx.usage`.
         enqueued: the messages of each `ctx.enqueue`, with their priority.
         placements: the `placement` of each. An outcome may be stored without them.
-        states: its changes to the states of capabilities.
+        states: the new values of the states of capabilities, as JSON.
+        loaded: the capabilities that the hooks of its inner calls have loaded.
+        unloaded: those that they have unloaded, and whether the model may load each again.
+        load: the record of its operations, if the tool is the model's load of a capability. A load may be
+            stored without it. A replay then leaves the activation to the framework's next request.
         cancelled: the whole outcome, if it has called `ctx.cancel()`. That may have neither a value nor a
             signal. The other fields are then unused.
     """
@@ -56,7 +76,10 @@ class _Outcome:
     usage: RunUsage | None = None
     enqueued: tuple[tuple[list[ModelMessage], str], ...] = ()
     placements: tuple[str, ...] = ()
-    states: Changes = field(default_factory=dict)
+    states: dict[str, str] = field(default_factory=dict)
+    loaded: tuple[str, ...] = ()
+    unloaded: tuple[tuple[str, bool], ...] = ()
+    load: LoadRecord | None = None
     cancelled: _Outcome | None = None
 
 
@@ -94,11 +117,16 @@ class _ContextInStep(RunContext[Any]):
     request_compaction = _refused("request_compaction")
 
 
+def _new_queue() -> Any:
+    """Return a queue for messages. Only the framework's own class lets a hook load a capability."""
+    return import_module(_QUEUE.module).PendingMessageQueue() if require(_QUEUE) else []
+
+
 def own_context(ctx: Any) -> Any:
     """Return a context with its own usage, messages and states. So parallel tools' changes stay apart."""
     own = copy(ctx)
     own.__class__ = _ContextInStep
-    own.pending_messages = []
+    own.pending_messages = _new_queue()
     own.usage = ctx.usage + RunUsage()
     own._on_cancel = ctx.cancel
     if ctx.tool_manager is not None and ctx.tool_manager.ctx is not None:
@@ -155,18 +183,57 @@ class _Cancel:
 
 async def call_in_step(step: Step, name: str, ctx: Any, function: Callable[[Any], Awaitable[Any]]) -> Any:
     """Call a function with a context of its own. Return its stored value, or raise its stored signal."""
-    has_run = False
+    outcome, writes = await _stored_outcome(step, name, ctx, function)
+    return await _apply(outcome, writes or {}, ctx)
+
+
+async def load_in_step(
+    step: Step, name: str, ctx: Any, function: Callable[[], Awaitable[Any]], run: AgentRun
+) -> Any:
+    """Like `call_in_step`, for the model's load of a capability. A replay repeats one that has succeeded."""
+    record = None
+
+    async def load(stored: LoadRecord | None) -> Any:
+        nonlocal record
+        own = Load(run, stored)
+        record = own.record
+        with own.taking_operations():
+            return await function()
+
+    outcome, writes = await _stored_outcome(step, name, ctx, lambda _: load(None), lambda: record)
+    if writes is None and outcome.load is not None and outcome.returned is not None:
+        try:
+            await load(outcome.load)
+        except Exception as error:
+            # The model was told of a success, so neither it nor a hook may get this error.
+            cause = error.__cause__ if isinstance(error, ModelRetry | ToolFailed) else None
+            raise run.running.fail(cause if isinstance(cause, Exception) else error) from error
+    return await _apply(outcome, writes or {}, ctx)
+
+
+async def _stored_outcome(
+    step: Step,
+    name: str,
+    ctx: Any,
+    function: Callable[[Any], Awaitable[Any]],
+    load_record: Callable[[], LoadRecord | None] = lambda: None,
+) -> tuple[_Outcome, Writes | None]:
+    """Call a function in a step. Return its outcome, and its changes to states. None: it was replayed."""
+    writes = None
 
     async def call() -> ToolResult:
-        nonlocal has_run
-        has_run = True
+        nonlocal writes
         own = own_context(ctx)
         before = ctx.usage + RunUsage()
         cancel = _Cancel(ctx)
         own._on_cancel = cancel.request
-        with noting_changes() as states:
+        with noting_changes() as writes:
             outcome, text = await cancel.outcome_of(name, function(own))
-        outcome.states = states
+        outcome.load = load_record()
+        outcome.states = dump_states(writes)
+        for each in getattr(own.pending_messages, "_capability_loads", ()):  # also changes of the tools
+            outcome.loaded += tuple(getattr(each, "loaded", ()))
+            outcome.unloaded += tuple((id, each.reloadable) for id in getattr(each, "unloaded", ()))
         outcome.usage = None if own.usage == before else own.usage - before
         outcome.enqueued = tuple((each.messages, each.priority) for each in own.pending_messages)
         outcome.placements = tuple(each.placement for each in own.pending_messages)
@@ -182,8 +249,8 @@ async def call_in_step(step: Step, name: str, ctx: Any, function: Callable[[Any]
             return ToolResult(text="", native=outcome.returned or outcome.signal)  # type: ignore[arg-type]
 
     result = await step(call)
-    record_durable_unit(executed=has_run)
-    return await _apply(_OUTCOME.validate_json(result.native)[0], ctx)
+    record_durable_unit(executed=writes is not None)
+    return _OUTCOME.validate_json(result.native)[0], writes
 
 
 def _as_data(part: Any) -> Any:
@@ -213,12 +280,16 @@ async def _outcome_of(name: str, call: Awaitable[Any]) -> tuple[_Outcome, str]:
     return _Outcome(ModelRequest([part, *content]), whole.tools, private_tools), ""
 
 
-async def _apply(outcome: _Outcome, ctx: Any) -> Any:
+async def _apply(outcome: _Outcome, writes: Writes, ctx: Any) -> Any:
     """Repeat the tool's changes to the run. Then return its value, or raise its signal."""
     if outcome.cancelled is not None:
         ctx.cancel()
         outcome = outcome.cancelled
-    apply_changes(outcome.states, ctx)
+    set_states(outcome.states, writes, ctx)
+    for id in outcome.loaded:
+        ctx.load_capability(id)
+    for id, reloadable in outcome.unloaded:
+        ctx.unload_capability(id, reloadable=reloadable)
     if outcome.usage is not None:
         ctx.usage.incr(outcome.usage)
     for (messages, priority), placement in zip(

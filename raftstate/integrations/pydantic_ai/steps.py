@@ -13,10 +13,8 @@ from functools import partial
 from typing import Any
 
 from pydantic import TypeAdapter
-from pydantic_ai import ModelRetry
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
 from pydantic_ai.durable_exec import conversation_id_from_run_id, record_durable_unit
-from pydantic_ai.exceptions import ToolFailed
 from pydantic_ai.messages import ModelResponse, PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
 from pydantic_ai.models import CompletedStreamedResponse
 from pydantic_ai.models.wrapper import WrapperModel
@@ -25,7 +23,7 @@ from pydantic_ai.toolsets import WrapperToolset
 from raftstate.integrations._shared.agents.run import AgentRun, Write
 from raftstate.integrations._shared.agents.servers import NoEndMarkError, Server, server_of
 from raftstate.integrations.pydantic_ai import operations
-from raftstate.integrations.pydantic_ai.outcomes import BYTES, call_in_step
+from raftstate.integrations.pydantic_ai.outcomes import BYTES, call_in_step, load_in_step
 from raftstate.models.queue.run.raised import note_task
 from raftstate.models.queue.timeline.dialogue import ModelTurn, ToolCall
 
@@ -176,26 +174,8 @@ class _Toolset(WrapperToolset[Any]):
 
     async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: Any, tool: Any) -> Any:
         step = partial(self.run.tool, ToolCall(name, ctx.tool_call_id or "", ""))
+        call = partial(self.wrapped.call_tool, name, tool_args)
         if tool.tool_def.tool_kind == "capability-load":
-            # A load activates the capability, which each replay must do. So the step only has the answer.
-            answer = await _settled(self.wrapped.call_tool(name, tool_args, ctx, tool))
-            return await call_in_step(step, name, ctx, lambda _: answer())
-        return await call_in_step(
-            step, name, ctx, lambda own: self.wrapped.call_tool(name, tool_args, own, tool)
-        )
-
-
-async def _settled(call: Awaitable[Any]) -> Callable[[], Awaitable[Any]]:
-    """Await a tool. Return a function that gives its value, or raises what it has to tell the model."""
-    value = signal = None
-    try:
-        value = await call
-    except (ModelRetry, ToolFailed) as error:
-        signal = error
-
-    async def answer() -> Any:
-        if signal is not None:
-            raise signal
-        return value
-
-    return answer
+            # The activation belongs to the run, so it gets the run's context.
+            return await load_in_step(step, name, ctx, partial(call, ctx, tool), self.run)
+        return await call_in_step(step, name, ctx, lambda own: call(own, tool))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Any
 
@@ -62,6 +63,15 @@ def state_that_a_tool_changes_through_another(model, effects):
 
     cart = Cart()
     return with_work(model, work, capabilities=[cart], toolsets=[FunctionToolset([add])])
+
+
+@feature(WORK, WORK)
+def state_with_an_infinite_number(model, effects):
+    class Bidding(Cart):
+        items = CapabilityState(list[float], tool_access="copy")
+
+    cart = Bidding()
+    return with_work(model, lambda ctx: cart.items(ctx).append(math.inf), capabilities=[cart])
 
 
 @feature(WORK, differs="requests outcomes", listed="CapabilityState")
@@ -181,6 +191,35 @@ def activation_by_the_model(model, effects):
 @feature([call("load_capability", id="bank")], LOAD)
 def loading_an_unknown_capability(model, effects):
     return Agent(model, capabilities=[Shop(effects=effects, description="Sells.", defer_loading=True)])
+
+
+def with_inner_hook(model, effects, change):
+    """Return an agent whose tool calls another one. A hook of that call changes the run."""
+
+    class Hooking(AbstractCapability):
+        async def after_tool_execute(self, ctx, *, call, tool_def, args, result):
+            if call.tool_name == "add":
+                change(ctx)
+            return result
+
+    async def add():
+        effects.append("add")
+
+    def work(ctx):
+        return ctx.tool_manager.handle_call(ToolCallPart("add", {}, f"add {ctx.run_step}"))
+
+    shop = Capability(id="shop", description="Sells.", tools=[payer(effects)], defer_loading=True)
+    return with_work(model, work, capabilities=[Hooking(), shop], toolsets=[FunctionToolset([add])])
+
+
+@feature(WORK, PAY)
+def loading_by_a_hook_of_an_inner_call(model, effects):
+    return with_inner_hook(model, effects, lambda ctx: ctx.load_capability("shop"))
+
+
+@feature(LOAD, WORK, LOAD)
+def unloading_by_a_hook_of_an_inner_call(model, effects):
+    return with_inner_hook(model, effects, lambda ctx: ctx.unload_capability("shop", reloadable=False))
 
 
 @feature(LOAD)
