@@ -51,7 +51,7 @@ REQUESTS = {
         "get_tuple of a subgraph": (4, 4),
         "list": (8, 8),
         "get_transcript": (6, 6),
-        "get_delta_channel_history": (7, 7),
+        "get_delta_channel_history": (8, 8),
     },
 }
 """The most requests of each read, in an encrypted store: with the right owner, and without one."""

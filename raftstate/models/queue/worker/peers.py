@@ -164,7 +164,7 @@ class Peers:
                 if await rows.store.get(rows.of_queue(parent.queue).keys_of(parent).tidy) is None:
                     parent = None
         if parent is None and not _may_have_calls(job):  # a later call sees the cancel, and begins nothing
-            await cancel(rows, job._record, False, job._rules.keep_s, None)
+            await cancel(rows, job._record, True, job._rules.keep_s, None, has_no_calls=True)
 
     async def _check_own_tries(self) -> None:
         self.check_count += 1

@@ -129,16 +129,20 @@ async def test_a_retried_job_whose_only_step_has_failed_names_it(store, is_typed
 
 
 @scopes
-async def test_an_earlier_try_that_has_timed_out_gives_the_warning(store, scope):
+@pytest.mark.parametrize("fails", [True, False])
+async def test_an_earlier_try_that_has_timed_out_gives_the_warning(store, scope, fails):
+    """The cancel ends the job after a failure, or else while it runs. If both race, both may warn."""
+
     @raftstate.job(wait=0, timeout=1, cancel_scope=scope)
     async def ship(context: AsyncJobContext) -> None:
         await asyncio.sleep(HANG_S if context.tries == 1 else 0)
         await job.cancel(tidy=True)
+        await asyncio.sleep(0 if fails else HANG_S)
         raise ConnectionError
 
     job = await store.queue(ship).add()
-    job, [warning] = await ended(store, job, ship)
-    assert (job.status, "timed out" in warning) == ("cancelled", True)
+    job, warnings = await ended(store, job, ship)
+    assert (job.status, {"timed out" in each for each in warnings}) == ("cancelled", {True})
 
 
 @scopes
