@@ -69,13 +69,14 @@ async def test_a_job_parks_once_the_error_of_a_sibling_is_handled(
     monkeypatch.setattr(tasks, "HANDLER_S", 3_600)
 
     async def run(job: AsyncJob) -> None:
-        both = [asyncio.create_task(each) for each in (job.step("a", fail, KeyError()), job.receive("word"))]
+        calls = job.step("a", fail, KeyError()), job.receive("word", timeout=3_600)
+        both = [asyncio.create_task(each) for each in calls]
 
         async def gathered() -> None:
             await asyncio.gather(*both, return_exceptions=True)
 
         if how == "wait_for":
-            await asyncio.wait_for(gathered(), 600)
+            await asyncio.wait_for(gathered(), 7_200)
         if how == "event":
             has_ended = asyncio.Event()
             both[1].add_done_callback(lambda _: has_ended.set())

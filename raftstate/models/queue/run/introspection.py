@@ -15,16 +15,17 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
 import platform
 import signal
 import sys
 import traceback
-from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from inspect import CO_COROUTINE
 from traceback import walk_tb
-from types import FrameType, TracebackType
+from types import FrameType, MethodType, TracebackType
 from typing import Any, TypeGuard
 
 from raftstate.errors import JobCancelledError
@@ -145,6 +146,51 @@ def _awaitables_of(task: Task) -> Iterator[object]:
 def innermost_awaitable(task: Task) -> object:
     """Return an object that stays the same until the task runs again."""
     return [None, *_awaitables_of(task)][-1]
+
+
+# ---- which timeouts a task stands under
+
+
+async def timeout_left_s(lineage: Sequence[Task]) -> float:
+    """Return the time until `asyncio.timeout` or `wait_for` cancels the current task; inf: none will.
+
+    That includes the timeouts of those tasks in its lineage that await it. raftstate's own don't count.
+    """
+    loop = asyncio.get_running_loop()
+    ends_s = [math.inf]
+
+    def look() -> None:
+        cancelled = {lineage[-1]}
+        for task in reversed(lineage):
+            if task in cancelled or not cancelled.isdisjoint(_cancelled_with(task)):
+                cancelled.add(task)
+                ends_s.extend(timer.when() for timer in _timers_of(task))
+
+    loop.call_soon(look)  # a running coroutine doesn't show its `with` blocks
+    await asyncio.sleep(0)
+    return min(ends_s) - loop.time()
+
+
+def _cancelled_with(awaited: asyncio.Future[Any]) -> Iterator[asyncio.Future[Any]]:
+    """Yield the futures that get the cancel of a task or a `gather`. `asyncio.wait` passes none on."""
+    if not (is_task(awaited) and any(frame.f_code is asyncio.wait.__code__ for frame in _frames_of(awaited))):
+        for part in parts_of(awaited) or ():
+            yield part
+            yield from _cancelled_with(part)
+
+
+def _timers_of(task: Task) -> Iterator[asyncio.TimerHandle]:
+    for awaitable in _awaitables_of(task):
+        frame = getattr(awaitable, "cr_frame", None)
+        if frame is None or frame.f_globals.get("__name__", "").startswith("raftstate."):
+            continue
+        for each in gc.get_referents(awaitable):
+            held = each.__self__ if isinstance(each, MethodType) else each
+            timer = getattr(held, "_timeout_handler", None) if isinstance(held, asyncio.Timeout) else None
+            if frame.f_code is asyncio.wait_for.__code__:  # in Python 3.11, it has a timer of its own
+                timer = timer or held
+            if isinstance(timer, asyncio.TimerHandle):
+                yield timer
 
 
 # ---- where an error is
