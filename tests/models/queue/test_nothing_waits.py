@@ -62,21 +62,18 @@ async def test_a_handler_goes_on_beside_its_sibling_s_wait(queue: AsyncQueue) ->
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("how", ["gather", "task", "group", "wait", "wait_for", "event"])
+@pytest.mark.parametrize("how", ["gather", "task", "group", "wait", "event"])
 async def test_a_job_parks_once_the_error_of_a_sibling_is_handled(
     queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     monkeypatch.setattr(tasks, "HANDLER_S", 3_600)
 
     async def run(job: AsyncJob) -> None:
-        calls = job.step("a", fail, KeyError()), job.receive("word", timeout=3_600)
-        both = [asyncio.create_task(each) for each in calls]
+        both = [asyncio.create_task(each) for each in (job.step("a", fail, KeyError()), job.receive("word"))]
 
         async def gathered() -> None:
             await asyncio.gather(*both, return_exceptions=True)
 
-        if how == "wait_for":
-            await asyncio.wait_for(gathered(), 7_200)
         if how == "event":
             has_ended = asyncio.Event()
             both[1].add_done_callback(lambda _: has_ended.set())

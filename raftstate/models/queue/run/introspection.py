@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import math
 import platform
 import signal
 import sys
@@ -148,38 +147,35 @@ def innermost_awaitable(task: Task) -> object:
     return [None, *_awaitables_of(task)][-1]
 
 
-# ---- which timeouts a task stands under
+# ---- whether a task stands under a timeout
 
 
-async def timeout_left_s(lineage: Sequence[Task]) -> float:
-    """Return the time until `asyncio.timeout` or `wait_for` cancels the current task; inf: none will.
+async def is_under_timeout(lineage: Sequence[Task]) -> bool:
+    """Return whether `asyncio.timeout` or `wait_for` limits the current task, or a task that awaits it.
 
-    That includes the timeouts of those tasks in its lineage that await it. raftstate's own don't count.
+    Those tasks are searched from the ones in its lineage. raftstate's own timeouts don't count.
     """
-    loop = asyncio.get_running_loop()
-    ends_s = [math.inf]
+    limited = list[Task]()
 
     def look() -> None:
-        cancelled = {lineage[-1]}
-        for task in reversed(lineage):
-            if task in cancelled or not cancelled.isdisjoint(_cancelled_with(task)):
-                cancelled.add(task)
-                ends_s.extend(timer.when() for timer in _timers_of(task))
+        paths = (_path_to(lineage[-1], task) for task in lineage)
+        limited.extend(task for path in paths for task in path if is_task(task) and _has_timeout(task))
 
-    loop.call_soon(look)  # a running coroutine doesn't show its `with` blocks
+    asyncio.get_running_loop().call_soon(look)  # a running coroutine doesn't show its `with` blocks
     await asyncio.sleep(0)
-    return min(ends_s) - loop.time()
+    return bool(limited)
 
 
-def _cancelled_with(awaited: asyncio.Future[Any]) -> Iterator[asyncio.Future[Any]]:
-    """Yield the futures that get the cancel of a task or a `gather`. `asyncio.wait` passes none on."""
-    if not (is_task(awaited) and any(frame.f_code is asyncio.wait.__code__ for frame in _frames_of(awaited))):
-        for part in parts_of(awaited) or ():
-            yield part
-            yield from _cancelled_with(part)
+def _path_to(task: Task, start: asyncio.Future[Any]) -> list[asyncio.Future[Any]]:
+    """Return the futures through which `start` awaits a task, with both of these; empty: it doesn't."""
+    if start is task:
+        return [task]
+    parts = parts_of(start) or ()
+    paths = [[task]] if task in parts else (_path_to(task, part) for part in parts)
+    return next(([start, *path] for path in paths if path), [])
 
 
-def _timers_of(task: Task) -> Iterator[asyncio.TimerHandle]:
+def _has_timeout(task: Task) -> bool:
     for awaitable in _awaitables_of(task):
         frame = getattr(awaitable, "cr_frame", None)
         if frame is None or frame.f_globals.get("__name__", "").startswith("raftstate."):
@@ -189,8 +185,9 @@ def _timers_of(task: Task) -> Iterator[asyncio.TimerHandle]:
             timer = getattr(held, "_timeout_handler", None) if isinstance(held, asyncio.Timeout) else None
             if frame.f_code is asyncio.wait_for.__code__:  # in Python 3.11, it has a timer of its own
                 timer = timer or held
-            if isinstance(timer, asyncio.TimerHandle):
-                yield timer
+            if isinstance(timer, asyncio.TimerHandle) and timer.when() > task.get_loop().time():
+                return True
+    return False
 
 
 # ---- where an error is

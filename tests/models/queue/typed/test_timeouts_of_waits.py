@@ -28,6 +28,27 @@ async def in_a_task(wait):
     await asyncio.wait_for(asyncio.create_task(wait()), 600)
 
 
+async def in_a_task_of_gather(wait):
+    await asyncio.gather(in_wait_for(wait))
+
+
+async def two_tasks_down(wait):
+    await asyncio.gather(in_gather(wait))
+
+
+async def in_a_race(wait):
+    await in_a_block(lambda: asyncio.wait([asyncio.create_task(wait())], return_when=asyncio.FIRST_COMPLETED))
+
+
+async def after_a_cut(wait):
+    async def work():
+        with suppress(asyncio.CancelledError):
+            await asyncio.Future()
+        await wait()
+
+    await asyncio.wait_for(work(), 0.01)
+
+
 async def after_a_block(wait):
     async with asyncio.timeout(600) as limit:
         await asyncio.sleep(0)
@@ -61,7 +82,7 @@ async def child(job: raftstate.AsyncJobContext) -> None:
 
 WAITS = {
     "receive": lambda job: job.receive(A),
-    "longer receive": lambda job: job.receive(A, timeout=DAY),
+    "shorter receive": lambda job: job.receive(A, timeout=60),
     "sleep": lambda job: job.sleep("a", DAY),
     "call": lambda job: job.call("a", child),
 }
@@ -70,11 +91,12 @@ WAITS = {
 @pytest.mark.parametrize(
     ("limited", "wait"),
     [
-        *((each, "receive") for each in (in_wait_for, in_gather, in_a_task)),
+        *((each, "receive") for each in (in_wait_for, in_gather, in_a_task, in_a_race)),
+        *((each, "receive") for each in (in_a_task_of_gather, two_tasks_down)),
         *((in_a_block, each) for each in WAITS),
     ],
 )
-async def test_a_wait_that_would_outlast_the_timeout_is_refused(store, limited, wait):
+async def test_a_wait_under_a_timeout_is_refused(store, limited, wait):
     async def order(job: raftstate.AsyncJobContext) -> None:
         await limited(lambda: WAITS[wait](job))
 
@@ -82,7 +104,7 @@ async def test_a_wait_that_would_outlast_the_timeout_is_refused(store, limited, 
     assert [job async for job in store.queue(child).jobs()] == []
 
 
-@pytest.mark.parametrize("limited", [after_a_block, without_a_limit, beside_a_block, polled])
+@pytest.mark.parametrize("limited", [after_a_block, after_a_cut, without_a_limit, beside_a_block, polled])
 async def test_a_timeout_that_would_not_cancel_the_wait_is_allowed(store, limited):
     @raftstate.job(retries=0, timeout=600)
     async def order(job: raftstate.AsyncJobContext) -> None:
@@ -93,15 +115,6 @@ async def test_a_timeout_that_would_not_cancel_the_wait_is_allowed(store, limite
     await job.send(A, 1)
     await run(store, order)
     assert await job.result(0) is None
-
-
-async def test_a_wait_that_ends_before_the_timeout_is_allowed(store):
-    @raftstate.job(retries=0)
-    async def order(job: raftstate.AsyncJobContext) -> int:
-        async with asyncio.timeout(600):
-            return await job.receive(A, timeout=60, default=7)
-
-    assert await (await finished(store, order)).result(0) == 7
 
 
 async def test_a_job_that_waits_already_gets_its_message(store):
