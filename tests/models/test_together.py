@@ -55,6 +55,23 @@ async def test_an_error_writes_nothing_and_ends_what_the_function_has_opened(
 
 @pytest.mark.gate
 @pytest.mark.case(97)
+@pytest.mark.parametrize(("changed", "total"), [("count", b"8"), ("row/1", b"7")])
+async def test_a_function_runs_again_if_what_it_has_read_changes(store, changed, total) -> None:
+    attempts = []
+
+    async def add_up(t: AsyncTogether) -> None:
+        rows = [await t.get("count"), *(await t.range(prefix="row/")).kvs]
+        attempts.append(t)
+        if len(attempts) == 1:
+            await store.put(changed, b"6")  # as another program would; this client's functions take turns
+        await t.put("total", b"%d" % sum(int(row.value) for row in rows))
+
+    await store.put("count", b"1")
+    await store.put("row/1", b"2")
+    await store.together(add_up)
+    assert ((await store.get("total")).value, len(attempts)) == (total, 2)
+
+
 async def test_functions_that_meet_run_again(store: raftstate.AsyncClient) -> None:
     async def add(t: AsyncTogether) -> None:
         row = await t.get("count")

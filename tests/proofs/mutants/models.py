@@ -35,7 +35,7 @@ MUTANTS = (
         97,
         "together commits without comparing what its function has read",
         Edit("raftstate/client/together.py", ".when(unchanged, *self._compares())", ".when(unchanged)"),
-        caught_by="test_functions_that_meet_run_again",
+        caught_by="test_a_function_runs_again_if_what_it_has_read_changes",
     ),
     Mutant(
         98,
