@@ -206,7 +206,8 @@ def with_inner_hook(model, effects, change):
         effects.append("add")
 
     def work(ctx):
-        return ctx.tool_manager.handle_call(ToolCallPart("add", {}, f"add {ctx.run_step}"))
+        # In a job, a load has the id of the outer call. Anthropic gets that id with the new tools.
+        return ctx.tool_manager.handle_call(ToolCallPart("add", {}, ctx.tool_call_id))
 
     shop = Capability(id="shop", description="Sells.", tools=[payer(effects)], defer_loading=True)
     return with_work(model, work, capabilities=[Hooking(), shop], toolsets=[FunctionToolset([add])])
