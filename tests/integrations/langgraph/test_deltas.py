@@ -70,6 +70,20 @@ def test_what_a_refused_worker_says_late_is_not_heard(
     assert said[: len(before)] == before
 
 
+@pytest.mark.gate
+@pytest.mark.parametrize("durability", ["sync", "exit"])
+def test_an_update_during_a_run_stays_and_the_run_is_refused(saver: RaftSaver, durability: str) -> None:
+    graph_of(saver).invoke(says("hi"), thread())
+
+    def edits(state: State) -> dict[str, list[str]]:
+        graph_of(saver).update_state(thread(), says("edit"), as_node="answer")
+        return says("too slow")
+
+    with pytest.raises(raftstate.ConflictError, match="another worker has gone on with thread 't'"):
+        graph_of(saver, answer=edits).invoke(says("slow"), thread(), durability=durability)
+    assert what_was_said(saver)[-1] == "edit"
+
+
 @pytest.mark.parametrize(
     "metadata",
     [{"counters_since_delta_snapshot": {"said": [1, 1]}}, {"source": "update", "step": 0}, {"step": -2}],

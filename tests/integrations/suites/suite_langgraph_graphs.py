@@ -28,6 +28,8 @@ MAY_FAIL = {
     "tests/test_pregel_async.py::test_imp_exception[": "it fails with LangGraph's SQLite saver, too",
     "::test_imp_nested[": "it expects a task to end within 10 ms",
 }
+TWO_WRITERS = "tests/test_delta_channel_update_in_flight.py"
+"""Its tests update a thread during a run. Other savers branch the thread then; we refuse the second write."""
 
 
 def pytest_ignore_collect(collection_path: Path) -> bool | None:
@@ -50,6 +52,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         for name, reason in MAY_FAIL.items():
             if name in item.nodeid:
                 item.add_marker(pytest.mark.xfail(reason=reason, raises=AssertionError, strict=False))
+        if item.nodeid.startswith(TWO_WRITERS):
+            item.add_marker(pytest.mark.xfail(reason="two writers", raises=raftstate.ConflictError))
 
 
 @pytest.fixture(scope="session")
