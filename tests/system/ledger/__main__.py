@@ -18,6 +18,8 @@ from tests.system.ledger.cases import Case, all_cases, quick_cases, sample
 from tests.system.ledger.judge import SOUND, VERDICTS
 from tests.system.ledger.runner import Result, holds_compared, regressions, run_apart, run_here
 
+_STORIES_MAX = 5
+
 
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.system.ledger", description=__doc__)
@@ -111,11 +113,12 @@ def main() -> int:
 
     wrong = [case for case in cases if results[case.name]["verdict"].startswith("wrong")]
     for case in cases if len(cases) == 1 else wrong:
-        print(*_details(case.name, results[case.name], with_story=len(cases) == 1), sep="\n")
+        # A case that goes wrong only by chance can't tell its story in a second run.
+        print(*_details(case.name, results[case.name], with_story=len(wrong) <= _STORIES_MAX), sep="\n")
     print(*_table(cases, results), sep="\n")
     took = f"{time.monotonic() - began_s:.0f} s, and {sum(os.times()[:4]):.0f} s of CPU"
     print(f"{len(wrong):,} of {len(cases):,} cases are wrong, in {took}")
-    if wrong:
+    if len(wrong) > _STORIES_MAX:
         print("To see the story of a case, add --match with its full name.")
     is_no_worse = given.against is None or _is_no_worse(given, cases, results)
     return 0 if is_no_worse and not wrong else 1
